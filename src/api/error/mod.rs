@@ -115,7 +115,7 @@ pub enum Error {
     #[error("the writer has stored other content under the number {0}; use a higher number")]
     WriteNumberReused(u64),
     /// The request may have waited while the node was frozen. Nothing was changed.
-    #[error("the node was paused while the request waited; send it again")]
+    #[error("the node has just resumed, and cannot tell how old this request is; send it again")]
     WasPaused,
     /// The node has too many calls or too much data in progress.
     #[error("the node is overloaded; try again in a moment")]
