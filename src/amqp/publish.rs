@@ -144,8 +144,8 @@ impl Timed {
     }
 }
 
-/// Returns Quipu's own headers for a delay and an expiry, which a publisher of any protocol can set.
-/// The queue reads them, unless AMQP's ways set the same time.
+/// Returns Quipu's own headers for a delay and an expiry, which a publisher of any protocol can
+/// set. The queue reads them, unless AMQP's ways set the same time.
 fn own_times(message: &Message) -> Vec<Header> {
     let header = |name: &str| {
         let value = message.header(name)?;

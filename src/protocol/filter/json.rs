@@ -44,8 +44,8 @@ pub(super) fn any(
 
 /// Replaces the [`SPECIAL_NUMBERS`] outside of strings.
 ///
-/// `serde_json` has no option for them. The parser `jiter` has one, but refuses the half of an emoji
-/// that JavaScript writes for a truncated text, even in fields that no filter tests.
+/// `serde_json` has no option for them. The parser `jiter` has one, but refuses the half of an
+/// emoji that JavaScript writes for a truncated text, even in fields that no filter tests.
 fn without_special_numbers(mut text: &[u8]) -> Vec<u8> {
     let mut replaced = Vec::with_capacity(text.len());
     let mut is_in_string = false;

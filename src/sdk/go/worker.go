@@ -89,7 +89,8 @@ func (c *Client) Work(
 ) error {
 	config.Concurrency = cmp.Or(config.Concurrency, 1)
 	config.ProcessingTimeout = cmp.Or(config.ProcessingTimeout, 30*time.Minute)
-	config.Lease = cmp.Or(config.Lease, max(time.Second, min(30*time.Second, config.ProcessingTimeout)))
+	defaultLease := max(time.Second, min(30*time.Second, config.ProcessingTimeout))
+	config.Lease = cmp.Or(config.Lease, defaultLease)
 	if config.Concurrency < 0 || config.Concurrency > 1000 {
 		return newError(ErrInvalidArgument, "Concurrency must be 0 to 1000, not %d", config.Concurrency)
 	}

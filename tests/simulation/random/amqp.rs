@@ -261,6 +261,10 @@ impl Clients {
         assert_ne!(confirm, Confirm::Returned, "the binding {key} does not apply");
         client.call(unbind(CHANGING, &key, CHANGING)).await?;
         let confirm = publisher.publish(CHANGING, &key, "").await?;
+        if confirm == Confirm::Refused {
+            // A node that was frozen refuses a message before it looks at the bindings.
+            return Ok(());
+        }
         assert_eq!(confirm, Confirm::Returned, "the removed binding {key} applies");
         self.checked_bindings.update(|count| count + 1);
         Ok(())

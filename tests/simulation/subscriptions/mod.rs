@@ -198,7 +198,8 @@ async fn expired_records_are_dropped_but_dead_letters_stay() {
     // A producer has written a duration by mistake.
     send_with(&client, TOPIC, 2_103..2_104, ("expires-at-ms", b"60000")).await;
     for queue in [QUEUE, "keyed", "filtered"] {
-        assert_eq!(drain(&client, queue).await, [2_100, 2_103], "{queue}");
+        assert_eq!(drain(&client, queue).await, [2_100], "{queue}");
+        assert_eq!(total(&client, queue, api::GroupOffset::dead_letters).await, Some(1), "{queue}");
     }
     let trace = client.trace_record(TOPIC, 0, 0).await.unwrap();
     assert_eq!(trace.events.iter().filter(|event| event.kind() == TraceKind::Expired).count(), 3);
@@ -216,7 +217,7 @@ async fn expired_records_are_dropped_but_dead_letters_stay() {
     servers.settle().await;
     tokio::time::sleep(Duration::from_millis(2)).await;
     assert_eq!(drain(&client, QUEUE).await, [0; 0]);
-    assert_eq!(total(&client, QUEUE, api::GroupOffset::dead_letters).await, Some(1));
+    assert_eq!(total(&client, QUEUE, api::GroupOffset::dead_letters).await, Some(2));
 }
 
 #[apply(simulated)]
