@@ -138,7 +138,7 @@ impl Value {
     }
 
     /// Returns a floating-point or decimal number.
-    pub(crate) fn as_fraction(&self) -> Option<f64> {
+    pub fn as_fraction(&self) -> Option<f64> {
         let mut bytes = &self.bytes[..];
         match self.kind {
             b'f' => Some(bytes.get_f32().into()),

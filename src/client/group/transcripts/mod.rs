@@ -180,7 +180,7 @@ impl Replayer {
                 self.node.append(partition, Entry::Records { offsets: records, next });
             }
             Step::Gap { partition, from, to } => {
-                self.node.append(partition, Entry::Gap { from, to })
+                self.node.append(partition, Entry::Gap { from, to });
             }
             Step::Assign { partition, committed, resumable } => {
                 self.node.assign(partition, committed, resumable == Some(true));
