@@ -1,20 +1,25 @@
 //! Moves replicas until all nodes have about the same number of them. The controller makes the
 //! moves, so they continue whatever happens to the caller.
 
+use std::time::Duration;
+
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::balance::{ReplicaMove, balance};
 use quipu_engine::cluster::command::{CommandKind, Node, SetRebalance};
 use quipu_protocol::proto::v1::{self as api, RebalanceAction};
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
 use super::is_alive;
 use crate::Freshness;
 use crate::context::Context;
 use crate::error::Error;
-use crate::peer::RequestContext;
+use crate::peer::{Backoff, RequestContext};
 
 /// Maximum number of moves in a response.
 const MOVES_MAX: usize = 1_000;
+/// The time that a node has to answer before a rebalance is refused.
+const FIRST_ANSWER_TIME: Duration = Duration::from_secs(5);
 
 /// Serves a Rebalance request: starts or stops the rebalance, or only describes it. A start is
 /// refused while a node does not answer. Each action returns the state after it.
@@ -30,11 +35,7 @@ pub async fn rebalance(
         }
         RebalanceAction::Describe => {}
         RebalanceAction::Start => {
-            if let Some(silent) = silent_nodes(context, &state).first() {
-                return Err(Error::Precondition(format!(
-                    "node {silent} does not answer; `quipu doctor` finds the reason"
-                )));
-            }
+            wait_for_all_nodes(context, &state).await?;
             // `rate_bytes` limits the bytes per second that each node sends to new replicas. 0
             // means no limit.
             set_rebalance(context, Some(request.rate_bytes)).await?;
@@ -42,6 +43,21 @@ pub async fn rebalance(
         RebalanceAction::Stop => set_rebalance(context, None).await?,
     }
     describe_rebalance(context).await
+}
+
+/// Fails if a node does not answer. A rebalance usually follows the start of a new node, which this
+/// one may not have heard yet.
+async fn wait_for_all_nodes(context: &Context, state: &State) -> Result<(), Error> {
+    let deadline = Instant::now() + FIRST_ANSWER_TIME;
+    let mut pauses = Backoff::default();
+    while let Some(silent) = silent_nodes(context, state).first() {
+        if !pauses.wait(deadline).await {
+            return Err(Error::Precondition(format!(
+                "node {silent} does not answer; `quipu doctor` finds the reason"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Starts the rebalance with a rate, or ends it if `rate_bytes` is `None`.

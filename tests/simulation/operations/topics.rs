@@ -195,3 +195,22 @@ async fn the_doctor_names_a_memory_topic_whose_majority_has_lost_power() {
         assert_eq!(format!("{found:?}").contains("lost its last records"), is_named, "{found:?}");
     }
 }
+
+#[apply(simulated)]
+async fn a_rebalance_waits_for_a_node_that_is_about_to_answer() {
+    use std::time::Duration;
+
+    let mut cluster = Cluster::start(3).await;
+    let client = cluster.node(1).client();
+    cluster.node(3).suspend();
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    let mut start = quipu::proto::v1::RebalanceRequest::default();
+    start.set_action(quipu::proto::v1::RebalanceAction::Start);
+    let refused = client.call(start).await.unwrap_err();
+    assert!(refused.to_string().contains("node 3 does not answer"), "{refused}");
+    let resume = async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        cluster.node(3).resume();
+    };
+    tokio::join!(client.call(start), resume).0.unwrap();
+}
