@@ -157,6 +157,23 @@ async fn a_dead_letter_expires_only_by_the_period_of_its_dead_letter_queue() {
 }
 
 #[apply(simulated)]
+async fn a_chain_of_dead_letter_queues_is_refused() {
+    let (_cluster, aws) = start(1).await;
+    for queue in ["dead", "other"] {
+        aws.create(queue, json!({})).await;
+    }
+    aws.create("jobs", json!({"RedrivePolicy": policy("dead", 1)})).await;
+    aws.set("jobs", "RedrivePolicy", &policy("dead", 2)).await;
+    for (queue, target) in [("dead", "other"), ("other", "jobs"), ("other", "other")] {
+        let body = json!({"QueueUrl": queue, "Attributes": {"RedrivePolicy": policy(target, 1)}});
+        let header = "X-Amz-Target: AmazonSQS.SetQueueAttributes\r\n";
+        let response =
+            send(aws.0, &request("POST", "/", header, body.to_string().as_bytes())).await;
+        assert!(response.body.contains("part of a chain"), "{queue}: {response:?}");
+    }
+}
+
+#[apply(simulated)]
 async fn a_moved_message_begins_a_new_retention_period() {
     let (_cluster, aws) = start(1).await;
     aws.create("dead", json!({})).await;

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use quipu_api::gate::{Spare, to};
 use quipu_api::peer::{CallSource, RequestContext};
+use quipu_engine::cluster::command::Topic;
 use quipu_engine::group::UNLIMITED_FAILURES;
+use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
 use quipu_protocol::proto::{Method, v1 as api};
@@ -70,7 +72,7 @@ pub(super) async fn create(caller: &Caller, request: CreateQueue) -> Result<Queu
     }
     let changes = Changes::of(caller, request.attributes, is_fifo)?;
     let tags = settings::tags(request.tags, &BTreeMap::new())?;
-    check_dead_letter_queue(caller, &changes, is_fifo).await?;
+    check_dead_letter_queue(caller, &name, &changes).await?;
     let url = QueueUrl { queue_url: caller.url(&name) };
     let differs = || {
         let message = format!("the queue {name:?} exists with other attributes or tags");
@@ -140,19 +142,39 @@ async fn is_as_requested(
 /// found with the first failure.
 async fn check_dead_letter_queue(
     caller: &Caller,
+    name: &str,
     changes: &Changes,
-    is_fifo: bool,
 ) -> Result<(), Fault> {
     let Some(target) = &changes.dead_letter_queue else { return Ok(()) };
     let reason = match describe(caller, target).await {
         Err(Fault { kind: FaultKind::NotFound, .. }) => "does not exist: create it first",
-        _ if is_fifo != target.ends_with(FIFO) => {
+        _ if name.ends_with(FIFO) != target.ends_with(FIFO) => {
             "is of the other kind: use two FIFO queues or none"
+        }
+        _ if caller.is_strict() && makes_chain(caller, name, target) => {
+            "would be part of a chain, but messages cannot move on from a dead-letter queue: use \
+             one dead-letter queue, and raise maxReceiveCount"
         }
         _ => return Ok(()),
     };
     let message = format!("the dead-letter queue {target:?} {reason}");
     Err(Fault::new(FaultKind::InvalidParameterValue, message))
+}
+
+/// Returns true if a new policy of the queue `name` would give a dead-letter queue a policy of its
+/// own. Such a queue only shows the dead letters of others, so that policy could not move them.
+fn makes_chain(caller: &Caller, name: &str, target: &str) -> bool {
+    // Without this permission, the change is refused later.
+    let Some(allowed) = caller.user.try_authorize::<to::Write>(target) else { return false };
+    let state = allowed.state();
+    if caller.sources_of(&state, target).iter().any(|source| source == name) {
+        // Programs set the same policy at each start.
+        return false;
+    }
+    let has_policy = |topic: &Topic| topic.settings.contains_key(REDRIVE_POLICY_KEY);
+    name == target
+        || state.topic_named(target).is_some_and(has_policy)
+        || !caller.sources_of(&state, name).is_empty()
 }
 
 /// Returns a queue.
@@ -348,7 +370,7 @@ pub(super) async fn set_attributes(
     let name = name_in(&request.queue_url)?;
     let is_fifo = name.ends_with(FIFO);
     let changes = Changes::of(caller, request.attributes, is_fifo)?;
-    check_dead_letter_queue(caller, &changes, is_fifo).await?;
+    check_dead_letter_queue(caller, name, &changes).await?;
     let Changes { mut set, reset, max_attempts, mut ttl_ms, dead_letter_queue } = changes;
     set.insert(MODIFIED.to_owned(), (now_ms() / 1_000).to_string());
     if ttl_ms.is_some() {
