@@ -166,7 +166,8 @@ async fn a_chain_of_dead_letter_queues_is_refused() {
     aws.set("jobs", "RedrivePolicy", &policy("dead", 2)).await;
     for (queue, target) in [("dead", "other"), ("other", "jobs"), ("other", "other")] {
         let body = json!({"QueueUrl": queue, "Attributes": {"RedrivePolicy": policy(target, 1)}});
-        let header = "X-Amz-Target: AmazonSQS.SetQueueAttributes\r\n";
+        let header = "X-Amz-Target: AmazonSQS.SetQueueAttributes\r\nAuthorization: \
+                      AWS4-HMAC-SHA256 Credential=shop/20270101/eu-1/sqs/aws4_request\r\n";
         let response =
             send(aws.0, &request("POST", "/", header, body.to_string().as_bytes())).await;
         assert!(response.body.contains("part of a chain"), "{queue}: {response:?}");
