@@ -14,7 +14,7 @@ import threading
 import time
 
 from celery import Celery, chain, group
-from celery.exceptions import TaskRevokedError
+from celery.exceptions import Ignore, SoftTimeLimitExceeded, TaskRevokedError
 from celery.platforms import set_pdeathsig
 from celery.worker.control import inspect_command
 
@@ -29,8 +29,7 @@ RUN = os.environ["AMQP_RUN"]
 QUEUE = f"celery-{RUN}"
 WORKERS = [f"first@{RUN}", f"second@{RUN}"]
 WAIT_SECONDS = 40
-# After it has terminated a task, a worker forks a new process. That process closes the connection
-# on which the worker replies, so a reply can get lost. Later commands are repeated after this time.
+# The time after which a command without a reply is repeated.
 REPEAT_SECONDS = 5
 
 app = Celery("celery_tasks", broker=os.environ["AMQP_URL"], backend="rpc://")
@@ -73,7 +72,11 @@ def succeed_at_third_attempt(task):
 
 @app.task(name="block")
 def block():
-    time.sleep(3600)
+    try:
+        time.sleep(3600)
+    except SoftTimeLimitExceeded:
+        # The worker reports the revocation, which a result of the task could overtake.
+        raise Ignore from None
 
 
 @inspect_command()
@@ -197,7 +200,9 @@ def workers_obey_commands(_events):
     results = [block.delay() for _ in WORKERS]
     wait_for("the active tasks", active, {worker: ["block"] for worker in WORKERS})
     for result in results:
-        result.revoke(terminate=True)
+        # This signal ends the task but not its process. A newly forked process would close the
+        # connections that it has inherited from the worker.
+        result.revoke(terminate=True, signal="SIGUSR1")
         expect_error(result, TaskRevokedError)
     wait_for("the active tasks after their revocation", active, {worker: [] for worker in WORKERS})
 
