@@ -128,7 +128,7 @@ async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<Group
         );
     }
     if group.paused == Some(true) {
-        eprintln!("{0} is paused: `quipu queue alter {0} --resume` continues", named.group);
+        tell(format!("{0} is paused: `quipu queue alter {0} --resume` continues", named.group));
     }
     for topic in named.topics {
         let is_read = group.topics.contains(topic)

@@ -118,11 +118,11 @@ impl Unreadable {
     fn add(&mut self, record: &Record) {
         self.0 += 1;
         if self.0 == 1 {
-            eprintln!(
+            tell(format!(
                 "warning: --filter skips values that are not JSON, such as that at offset {} of \
                  partition {}",
                 record.offset, record.partition
-            );
+            ));
         }
     }
 }
@@ -130,7 +130,7 @@ impl Unreadable {
 impl Drop for Unreadable {
     fn drop(&mut self) {
         if self.0 > 1 {
-            eprintln!("warning: --filter has skipped {} values that are not JSON", self.0);
+            tell(format!("warning: --filter has skipped {} values that are not JSON", self.0));
         }
     }
 }
@@ -263,10 +263,10 @@ async fn consume(
     };
     announce(topic, &started);
     if args.from.is_none() && ends.is_none() {
-        eprintln!("waiting for new records; --from earliest also reads the existing ones");
+        tell("waiting for new records; --from earliest also reads the existing ones");
         // The queue is only a hint, so an error does not matter.
         if client.describe_group(topic).await.is_ok_and(|found| is_queue(found.mode())) {
-            eprintln!("this finishes no job; to work on the queue, use `--queue {topic}`");
+            tell(format!("this finishes no job; to work on the queue, use `--queue {topic}`"));
         }
     }
     let progress = progress(ends.as_ref(), &started);
@@ -288,7 +288,7 @@ async fn consume(
             position.offsets.entry(partition).and_modify(|next| *next = end.clamp(start, *next));
         }
         output.flush()?;
-        eprintln!("position: {position}");
+        tell(format!("position: {position}"));
     }
     Ok(())
 }
@@ -317,10 +317,10 @@ pub(super) async fn find_ends(
         _ => at.offset,
     };
     if found.iter().any(|at| at.high_watermark < end_of(at)) {
-        eprintln!(
+        tell(format!(
             "an open transaction holds back records of {topic}, and this command waits for them; \
              see `quipu transaction list`"
-        );
+        ));
     }
     Ok(found.iter().map(|at| (at.partition, end_of(at))).collect())
 }
@@ -328,10 +328,10 @@ pub(super) async fn find_ends(
 /// Warns of records behind an open transaction, for a command that does not wait for them.
 fn announce_held_back(topic: &str, ends: &[PartitionOffset]) {
     if ends.iter().any(|end| end.high_watermark < end.acknowledged_end) {
-        eprintln!(
+        tell(format!(
             "warning: an open transaction holds back records of {topic}, and this command may end \
              without them; see `quipu transaction list`"
-        );
+        ));
     }
 }
 
@@ -403,7 +403,7 @@ fn announce(topic: &str, started: &[(u32, u64)]) {
     if started.len() > PARTITIONS_MAX {
         starts.push(format!("and {} more partitions", started.len() - PARTITIONS_MAX));
     }
-    eprintln!("reading {topic}, partition {}", starts.join(", "));
+    tell(format!("reading {topic}, partition {}", starts.join(", ")));
 }
 
 /// Writes a line to standard error. `eprintln!` would panic if that is a closed pipe, and the
@@ -415,18 +415,18 @@ fn tell(line: impl Display) {
 pub(super) fn announce_gap(gap: &Gap) {
     let Gap { topic, partition, from_offset, to_offset, is_skip, .. } = gap;
     if *is_skip {
-        eprintln!(
+        tell(format!(
             "warning: {topic}/{partition} continues at offset {to_offset} after a recovery, a \
              failover or a restore, which can have lost its last records, or because it was \
              recreated"
-        );
+        ));
         return;
     }
     let missed = to_offset.saturating_sub(*from_offset);
-    eprintln!(
+    tell(format!(
         "warning: {missed} records of {topic}/{partition} were deleted: offsets {from_offset} to \
          {to_offset} (exclusive)"
-    );
+    ));
 }
 
 /// Reads until the end of the partitions, or a number of records.
@@ -478,10 +478,10 @@ impl Reader {
             self.consumer.high_watermark(*partition).is_some_and(|end| *offset < end)
         };
         if let Some((partition, offset)) = positions.into_iter().find(is_behind) {
-            eprintln!(
+            tell(format!(
                 "warning: still waiting for offset {offset} of partition {partition}, although \
                  the record exists; `quipu doctor` shows whether a node or the bucket has failed"
-            );
+            ));
         }
         Ok(())
     }

@@ -73,3 +73,16 @@ async fn a_group_commits_no_record_that_it_could_not_write() {
     assert_refused(&consume(&nodes, "--until-end >&-"));
     assert_eq!(lag(&client).await, 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_are_printed_although_nobody_reads_the_messages() {
+    let (nodes, client) = start(GroupMode::Ordered).await;
+    send(&client, 0..3).await;
+    let (reader, closed) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut consume = command(program());
+    consume.args(["consume", TOPIC, "--from", "earliest", "--until-end"]);
+    let shown = consume.env("QUIPU_SERVER", &nodes.servers()[0]).stderr(closed).output().unwrap();
+    assert!(shown.status.success(), "{shown:?}");
+    assert_eq!(shown.stdout, b"0\n1\n2\n");
+}
