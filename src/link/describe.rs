@@ -12,8 +12,8 @@ use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
 use tokio::time::timeout;
 
+use super::calls::shown;
 use super::follow::{existing_topics, other_topics};
-use super::shown;
 use super::source::{Origin, PRIMARY, RESPONSE_TIMEOUT, is_primary, is_source_of, sources};
 
 /// Time limit for the response of another node.

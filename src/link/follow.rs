@@ -17,8 +17,9 @@ use quipu_protocol::proto::v1 as api;
 use tokio::time::sleep;
 use uuid::Uuid;
 
+use super::CHECK_INTERVAL;
+use super::calls::change;
 use super::source::{Origin, Source, unreachable};
-use super::{CHECK_INTERVAL, change};
 
 /// Interval at which the topics of an origin are compared with the local ones.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);

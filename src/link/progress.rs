@@ -25,7 +25,7 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{LogId, now_ms};
 use uuid::Uuid;
 
-use super::check_patterns;
+use super::calls::check_patterns;
 
 /// Maximum number of topics and patterns in each list of a request.
 const TOPICS_MAX: usize = 10_000;
