@@ -21,8 +21,8 @@ use prost_types::{
 };
 use protox::prost_reflect::{DescriptorPool, Kind, MessageDescriptor, Value};
 
-/// The script runs in `src/protocol`.
-const PROTO_ROOT: &str = "../../proto";
+/// The script runs in `src/protocol`, where this directory links to `proto/`.
+const PROTO_ROOT: &str = "schema";
 const OPAQUE_MESSAGE: &str = ".quipu.v1.RecordBatch";
 /// The messages of calls that `src/protocol/proto/stream/encode.rs` encodes without copies of their
 /// payloads.

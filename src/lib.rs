@@ -10,20 +10,21 @@
 #[cfg(feature = "server")]
 #[doc(inline)]
 pub use quipu_cli as cli;
+// A package omits the directories of other crates, so the examples are read through a link.
 /// # Examples
 ///
 /// Store records:
 ///
-#[doc = concat!("```rust,no_run\n", include_str!("client/examples/produce.rs"), "```\n")]
+#[doc = concat!("```rust,no_run\n", include_str!("docs/clients/examples/produce.rs"), "```\n")]
 /// Read records by time:
 ///
-#[doc = concat!("```rust,no_run\n", include_str!("client/examples/consume.rs"), "```\n")]
+#[doc = concat!("```rust,no_run\n", include_str!("docs/clients/examples/consume.rs"), "```\n")]
 /// Share the work in a consumer group:
 ///
-#[doc = concat!("```rust,no_run\n", include_str!("client/examples/group.rs"), "```\n")]
+#[doc = concat!("```rust,no_run\n", include_str!("docs/clients/examples/group.rs"), "```\n")]
 /// Give each record to one worker:
 ///
-#[doc = concat!("```rust,no_run\n", include_str!("client/examples/worker.rs"), "```\n")]
+#[doc = concat!("```rust,no_run\n", include_str!("docs/clients/examples/worker.rs"), "```\n")]
 #[doc(inline)]
 pub use quipu_client as client;
 #[cfg(feature = "server")]

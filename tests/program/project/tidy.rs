@@ -66,7 +66,9 @@ pub(crate) fn sources() -> Vec<Source> {
         for entry in fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
             let name = path.strip_prefix(&root).unwrap().to_str().unwrap().to_owned();
-            if path.is_dir() {
+            if path.is_symlink() {
+                // Its target is checked where it is.
+            } else if path.is_dir() {
                 folders.push(path);
             } else if name.ends_with(".rs") && !name.contains("/tests") {
                 let text = fs::read_to_string(&path).unwrap();
