@@ -10,6 +10,8 @@
 //!   them.
 
 mod level;
+#[cfg(feature = "server")]
+pub mod shell;
 pub mod text;
 mod time;
 mod trace_context;

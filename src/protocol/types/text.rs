@@ -1,5 +1,6 @@
-//! Formats numbers, times and lists for people.
+//! Formats numbers, times and lists for people, and makes the text of clients safe to show.
 
+use std::borrow::Cow;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The year 10000 in milliseconds since 1970, the first time that RFC 3339 cannot express.
@@ -56,6 +57,35 @@ pub fn node_names(ids: &[u64]) -> String {
             format!("nodes {} and {last}", first.join(", "))
         }
     }
+}
+
+/// Returns true for a character that controls a terminal, breaks a line, or reorders the text
+/// around it.
+pub fn is_unprintable(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Returns a text as one line that cannot control a terminal, with escapes like `\n` and `\u{1b}`.
+/// Backslashes stay as they are, so a second call changes nothing.
+pub fn printable(text: &str) -> Cow<'_, str> {
+    replace(text, is_unprintable, |c| c.escape_default().to_string())
+}
+
+/// Returns JSON with the same meaning that cannot control a terminal. JSON itself requires escapes
+/// only for the characters below the space.
+pub fn printable_json(json: &str) -> Cow<'_, str> {
+    replace(json, |c| c > ' ' && is_unprintable(c), |c| format!("\\u{:04x}", u32::from(c)))
+}
+
+fn replace(text: &str, is_replaced: fn(char) -> bool, escape: fn(char) -> String) -> Cow<'_, str> {
+    if !text.contains(is_replaced) {
+        return text.into();
+    }
+    let mut replaced = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_replaced(c) { replaced += &escape(c) } else { replaced.push(c) }
+    }
+    replaced.into()
 }
 
 #[cfg(test)]
