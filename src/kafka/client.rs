@@ -7,8 +7,9 @@ use quipu_api::Error;
 use quipu_api::gate::Caller;
 use quipu_api::peer::RequestContext;
 use quipu_api::write::submit::Leaders;
-use quipu_protocol::proto::internal::ClientConnection;
+use quipu_protocol::proto::internal::{ClientConnection, KafkaLibrary};
 use quipu_protocol::proto::stream;
+use tokio::time::Instant;
 
 use super::error::{self, Refusal};
 use super::failed::FailedBatches;
@@ -25,12 +26,22 @@ const FOLLOW_REDIRECTS: [&str; 5] =
 pub(super) struct Greeting {
     version: i16,
     follows_redirects: bool,
+    pub(super) library: KafkaLibrary,
 }
 
 impl Greeting {
-    pub(super) fn new(version: i16, software: &str) -> Self {
+    pub(super) fn new(version: i16, software: &str, release: &str) -> Self {
         let follows_redirects = FOLLOW_REDIRECTS.iter().any(|name| software.starts_with(name));
-        Self { version, follows_redirects }
+        // A binding of librdkafka that gives its own name mentions the library in its release.
+        let mentions_librdkafka = software.contains("rdkafka") || release.contains("rdkafka");
+        let library = if mentions_librdkafka || software.starts_with("confluent-kafka") {
+            KafkaLibrary::Librdkafka
+        } else if software == "kafka-python" {
+            KafkaLibrary::KafkaPython
+        } else {
+            KafkaLibrary::Unspecified
+        };
+        Self { version, follows_redirects, library }
     }
 }
 
@@ -43,13 +54,17 @@ pub(super) struct Client {
     pub(super) version: i16,
     /// The address at which the client reaches the cluster, if it uses one of the `listeners`.
     pub(super) advertised: Option<Arc<str>>,
+    /// `None` also for a forwarded request.
     pub(super) greeting: Option<Greeting>,
+    pub(super) library: KafkaLibrary,
     /// The account for the memory of the connection. It also closes the connection.
     pub(super) account: stream::Client,
     pub(super) failed_batches: Arc<FailedBatches>,
     pub(super) leaders: Arc<Leaders>,
     pub(super) address: IpAddr,
     pub(super) connection: ClientConnection,
+    /// The arrival of the connection's first request after the login, or of a forwarded request.
+    pub(super) admitted_since: Instant,
     /// True if another node has the connection of the client.
     pub(super) is_forwarded: bool,
     pub(super) caller: Caller,
@@ -90,6 +105,10 @@ impl Client {
     /// Returns true if the library of the client is known to handle a change of leaders correctly.
     pub(super) fn follows_redirects(&self) -> bool {
         self.greeting.is_some_and(|greeting| greeting.follows_redirects)
+    }
+
+    pub(super) fn is_librdkafka(&self) -> bool {
+        self.library == KafkaLibrary::Librdkafka
     }
 
     /// Returns true if a Produce or Metadata request can come from kafkajs. This is an

@@ -25,7 +25,7 @@ const ELEMENTS_RESERVED_MAX: usize = 1 << 10;
 pub struct Malformed;
 
 /// The unread part of a message.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Reader {
     bytes: Bytes,
     version: i16,

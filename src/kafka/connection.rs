@@ -42,7 +42,7 @@ use super::metadata::Brokers;
 use super::receive::receive;
 use super::{
     Server, acls, configs, forward, gather, group, logs, metadata, offsets, produce, reassign,
-    replicas, share, topics, transactions, users,
+    replicas, share, stall, topics, transactions, users,
 };
 
 /// Maximum size of a produce request, as in Kafka.
@@ -109,6 +109,7 @@ struct Connection {
     account: proto::stream::Client,
     /// Counts the unanswered EndTxn and TxnOffsetCommit requests: each of them holds a clone.
     deciding: Arc<()>,
+    watch: stall::Watch,
 }
 
 /// Serves a connection until it ends.
@@ -130,6 +131,7 @@ pub(super) async fn serve(
         software: None,
         account,
         deciding: Arc::default(),
+        watch: stall::Watch::default(),
     };
     let (input, output) = tokio::io::split(stream);
     let input = AsyncReadExt::chain(Cursor::new(received), input);
@@ -156,7 +158,8 @@ pub(super) async fn serve(
 }
 
 impl Connection {
-    /// Reads requests, and starts each of them. Ends without an error when the server stops.
+    /// Reads requests, and starts each of them. Ends without an error when the server stops, or to
+    /// wake a stalled client.
     async fn read(
         mut self,
         mut input: impl AsyncRead + Unpin,
@@ -180,6 +183,7 @@ impl Connection {
             let len = tokio::select! {
                 len = timeout_at(end, input.read_u32()) => len?? as usize,
                 () = &mut stopping => return Ok(()),
+                () = self.watch.stalled() => return Ok(()),
             };
             let len_max = if needs_login { LOGIN_BYTES_MAX } else { PRODUCE_BYTES_MAX };
             if len > len_max {
@@ -305,7 +309,8 @@ impl Connection {
         } else {
             api.is_for_coordinator() && admitted.needs_forwarding()
         };
-        let answering = if is_forwarded {
+        let watched = self.watch.on_request(&admitted, &content);
+        let mut answering = if is_forwarded {
             let client = admitted.clone();
             let here = dispatch(head, admitted, client_id, content).await.map_err(malformed)?;
             forward::to_coordinator(client, request, here)
@@ -313,6 +318,9 @@ impl Connection {
             drop(request);
             dispatch(head, admitted, client_id, content).await.map_err(malformed)?
         };
+        if let Some(watched) = watched {
+            answering = answering.inspect(|_| drop(watched)).boxed();
+        }
         Ok(match deciding {
             Some(deciding) => answering.inspect(|_| drop(deciding)).boxed(),
             None => answering,
@@ -323,7 +331,8 @@ impl Connection {
     fn greet(&mut self, head: Head, mut content: Reader) -> Result<Answering, Malformed> {
         let ApiVersionsRequest { client_software_name, client_software_version } =
             Value::read(&mut content)?;
-        self.admission.greeting = Some(Greeting::new(head.version, &client_software_name));
+        let greeting = Greeting::new(head.version, &client_software_name, &client_software_version);
+        self.admission.greeting = Some(greeting);
         if self.software.is_none() && !client_software_name.is_empty() {
             let counters = self.server.gate.counters();
             self.software =

@@ -20,11 +20,11 @@ use quipu_protocol::proto::stream;
 use quipu_protocol::types::NodeId;
 use tokio::time::Instant;
 
-use super::Server;
 use super::client::Client;
 use super::codec::{Bytes, Malformed, Reader, Value, Writer};
 use super::connection::{Answering, Head, dispatch, numbers};
 use super::messages::apis::Api;
+use super::{Server, transactions};
 
 /// Time limit for an answer of the coordinator. Members wait for the others of their group, usually
 /// up to five minutes.
@@ -65,7 +65,24 @@ pub(super) fn to_coordinator(client: Client, request: Bytes, here: Answering) ->
     })
 }
 
+/// Asks the coordinator for [`transactions::has_offsets`]. Returns false if it does not answer.
+pub(super) async fn has_offsets(client: &Client, node: NodeId, transactional_id: String) -> bool {
+    let request = ServeKafkaRequest { transactional_id, ..client.envelope() };
+    let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
+    client.caller.forward(node, request, call).await.is_ok_and(|response| response.has_offsets)
+}
+
 impl Client {
+    /// Returns a message to another node that describes this client, and has no request yet.
+    fn envelope(&self) -> ServeKafkaRequest {
+        ServeKafkaRequest {
+            address: self.address.to_string(),
+            connection: Some(self.connection),
+            library: self.library.into(),
+            ..Default::default()
+        }
+    }
+
     /// Sends a request to another node, and returns its response.
     async fn forward(
         &self,
@@ -73,20 +90,13 @@ impl Client {
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, Error> {
-        let address = self.address.to_string();
-        let request = ServeKafkaRequest {
-            request,
-            address,
-            connection: Some(self.connection),
-            ..Default::default()
-        };
-
+        let request = ServeKafkaRequest { request, ..self.envelope() };
         let deadline = Instant::now() + timeout;
         let call = RequestContext {
             deadline,
             ..RequestContext::with_default_timeout(CallSource::INTERNAL)
         };
-        self.caller.forward(node, request, call).await
+        Ok(self.caller.forward(node, request, call).await?.response)
     }
 
     /// Sends a part of a request to another node. `head` is the header of the whole request.
@@ -144,12 +154,14 @@ impl Server {
 
     async fn answer_forwarded(
         self,
-        request: ServeKafkaRequest,
+        mut forwarded: ServeKafkaRequest,
     ) -> Result<ServeKafkaResponse, Error> {
-        let user = Principal::forwarded(&request).map(Credential::Principal);
-        let ServeKafkaRequest { mut request, address, connection, .. } = request;
-        let malformed = || Error::field("request", "a request that Kafka clients send");
-        let address = address.parse().map_err(|_| Error::field("address", "an IP address"))?;
+        if !forwarded.transactional_id.is_empty() {
+            let client = self.admit_forwarded(&forwarded, Api::AddOffsetsToTxn, 0).await?;
+            let has_offsets = transactions::has_offsets(&client, &forwarded.transactional_id).await;
+            return Ok(ServeKafkaResponse { has_offsets, ..Default::default() });
+        }
+        let mut request = std::mem::take(&mut forwarded.request);
         let (key, version, number) = numbers(&mut request).map_err(|_| malformed())?;
         let api = Api::of(key).ok_or_else(malformed)?;
         if !api.is_served(version) {
@@ -162,24 +174,8 @@ impl Server {
         let head = Head { api, version, number };
         let (client_id, content) = head.split(request).map_err(|_| malformed())?;
 
-        let account = stream::Client::default();
-        let disconnect = account.disconnect().clone();
-        let origin = Origin::Kafka { connection: disconnect.clone(), is_forwarded: true };
-        let caller = self.gate.admit(origin, api.name(), address, Ok(user)).await?;
-        let client = Client {
-            server: self,
-            api: head.api,
-            version,
-            advertised: None,
-            greeting: None,
-            account,
-            failed_batches: Default::default(),
-            leaders: Default::default(),
-            address,
-            connection: connection.ok_or_else(malformed)?,
-            is_forwarded: true,
-            caller,
-        };
+        let client = self.admit_forwarded(&forwarded, api, version).await?;
+        let disconnect = client.account.disconnect().clone();
         let answering =
             dispatch(head, client, client_id, content).await.map_err(|_| malformed())?;
         let response = tokio::select! {
@@ -190,6 +186,42 @@ impl Server {
                 return Err(AccessError::InvalidToken(text.to_owned()).into());
             }
         };
-        Ok(ServeKafkaResponse { response: response.unwrap_or_default().concat().into() })
+        let response = response.unwrap_or_default().concat().into();
+        Ok(ServeKafkaResponse { response, ..Default::default() })
     }
+
+    /// Checks the user of a forwarded request, and returns its client.
+    async fn admit_forwarded(
+        self,
+        forwarded: &ServeKafkaRequest,
+        api: Api,
+        version: i16,
+    ) -> Result<Client, Error> {
+        let user = Principal::forwarded(forwarded).map(Credential::Principal);
+        let address =
+            forwarded.address.parse().map_err(|_| Error::field("address", "an IP address"))?;
+        let account = stream::Client::default();
+        let origin = Origin::Kafka { connection: account.disconnect().clone(), is_forwarded: true };
+        let caller = self.gate.admit(origin, api.name(), address, Ok(user)).await?;
+        Ok(Client {
+            server: self,
+            api,
+            version,
+            advertised: None,
+            greeting: None,
+            library: forwarded.library(),
+            account,
+            failed_batches: Default::default(),
+            leaders: Default::default(),
+            address,
+            connection: forwarded.connection.ok_or_else(malformed)?,
+            admitted_since: Instant::now(),
+            is_forwarded: true,
+            caller,
+        })
+    }
+}
+
+fn malformed() -> Error {
+    Error::field("request", "a request that Kafka clients send")
 }

@@ -72,6 +72,8 @@ struct Connections {
     /// The connections that must repeat their InitProducerId, the newest first. They are kept apart
     /// from `main`, because the client that they replace can be busy.
     refused_starts: Vec<ClientConnection>,
+    /// True if a TxnOffsetCommit has followed the last AddOffsetsToTxn: see [`super::stall`].
+    has_offsets: bool,
 }
 
 /// The transaction on which the requests of a connection may act.
@@ -178,6 +180,18 @@ impl Bindings {
         });
     }
 
+    /// Notes the arrival of an AddOffsetsToTxn or a TxnOffsetCommit request.
+    pub(super) fn note_offsets(&self, request: &Request) {
+        let has_offsets = request.api == Api::TxnOffsetCommit;
+        self.change(request, |connections| connections.has_offsets = has_offsets);
+    }
+
+    /// Returns true if this node knows that offsets have followed the last AddOffsetsToTxn of the
+    /// request's transactional id.
+    pub(super) fn has_offsets(&self, request: &Request) -> bool {
+        self.change(request, |connections| connections.has_offsets)
+    }
+
     /// Calls `change` with the connections of the request's transactional id, under the lock.
     fn change<T>(&self, request: &Request, change: impl FnOnce(&mut Connections) -> T) -> T {
         let mut by_sender = self.lock();
@@ -191,6 +205,7 @@ impl Bindings {
             // offsets on a connection that this node does not know.
             connections.term = request.term;
             connections.offsets = None;
+            connections.has_offsets = false;
         }
         change(connections)
     }

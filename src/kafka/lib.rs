@@ -16,6 +16,7 @@
 //! | `failed` | batches that their producers will repeat |
 //! | `transactions` | records and offsets that become visible together |
 //! | `late` | keeps delayed requests from acting on the next transaction |
+//! | `stall` | wakes producers of librdkafka that wait for a broker which they have dropped |
 //! | `group` | consumer groups and their offsets |
 //! | `share` | share groups, whose members are the workers of a queue |
 //! | `reassign` | moves replicas and leaders |
@@ -68,6 +69,7 @@ mod receive;
 mod replicas;
 mod sasl;
 mod share;
+mod stall;
 mod topics;
 mod transactions;
 mod users;

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -23,6 +23,7 @@ use quipu_protocol::proto::internal::ClientConnection;
 use quipu_protocol::proto::stream;
 use quipu_protocol::tls::{self, ClientCertificate, Stream};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::either::Either;
 
 use super::Server;
@@ -65,6 +66,8 @@ pub(super) struct Admission {
     /// See [`Client::advertised`].
     pub(super) advertised: Option<Arc<str>>,
     pub(super) greeting: Option<Greeting>,
+    /// The arrival of the first request after the login.
+    admitted_since: OnceLock<Instant>,
     failed_batches: Arc<FailedBatches>,
     leaders: Arc<Leaders>,
 }
@@ -95,6 +98,7 @@ impl Admission {
             slots: ConnectionSlots::default(),
             advertised,
             greeting: None,
+            admitted_since: OnceLock::new(),
             failed_batches: Arc::default(),
             leaders: Arc::default(),
         }
@@ -180,11 +184,13 @@ impl Admission {
             version,
             advertised: self.advertised.clone(),
             greeting: self.greeting,
+            library: self.greeting.map_or_default(|greeting| greeting.library),
             account: account.clone(),
             failed_batches: self.failed_batches.clone(),
             leaders: self.leaders.clone(),
             address: self.address,
             connection: self.connection,
+            admitted_since: *self.admitted_since.get_or_init(Instant::now),
             is_forwarded: false,
             caller,
         })

@@ -19,13 +19,27 @@
 //! # Error codes
 //! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and
 //! these differ between requests.
+//!
+//! A coordinator does not know a producer after a takeover, a restore, or seven idle days. Every
+//! request that would add to its transaction or commit it then fails, and the client must abort and
+//! ask for a new producer. It does so at UNKNOWN_PRODUCER_ID, but not in every response:
+//!
+//! | request | Java, franz-go, sarama | librdkafka |
+//! |---|---|---|
+//! | AddPartitionsToTxn, EndTxn that commits | asks | asks |
+//! | AddOffsetsToTxn | asks | keeps the producer, and sends no EndTxn. So this request succeeds |
+//! | TxnOffsetCommit | stops, so the code is ILLEGAL_GENERATION | keeps the producer |
+//! | EndTxn that aborts | fails the abort. So this request succeeds | asks |
+//!
+//! kafka-python never asks, and would abort one transaction after the other. So it gets a code at
+//! which it stops.
 
 use futures_util::future::join;
 use quipu_api::counters::add;
 use quipu_api::gate::{Authorized, Enlisted, to};
 use quipu_api::{Error, Freshness};
 use quipu_engine::partition::ProducerEpoch;
-use quipu_protocol::proto::internal::{Coordinated, TransactionRef, TransactionalId};
+use quipu_protocol::proto::internal::{Coordinated, KafkaLibrary, TransactionRef, TransactionalId};
 use quipu_protocol::proto::v1::{ErrorReason, TopicPartitions};
 use quipu_protocol::types::{Id, now_ms};
 
@@ -104,7 +118,10 @@ impl Client {
         let code = error::group_code(&self.server.gate, error);
         match error.reason() {
             Some(ErrorReason::ProducerFenced) => self.fenced_code(),
-            // The transaction took too long. The client aborts it, and continues.
+            Some(ErrorReason::TransactionAborted) if self.library == KafkaLibrary::KafkaPython => {
+                INVALID_TXN_STATE
+            }
+            // The transaction took too long, or is unknown. The client aborts it, and continues.
             Some(ErrorReason::TransactionAborted) => UNKNOWN_PRODUCER_ID,
             // `FailedPrecondition` means that another user has taken the id over.
             Some(ErrorReason::PermissionDenied | ErrorReason::FailedPrecondition) => {
@@ -319,10 +336,23 @@ pub(super) async fn add_offsets(
         let (allowed, admitted) =
             client.admit_transaction(&request.transactional_id, Api::AddOffsetsToTxn).await?;
         let producer = producer_of(request.producer_id, request.producer_epoch)?;
-        client.join(&allowed, &admitted, producer, Vec::new()).await
+        client.server.bindings.note_offsets(&admitted);
+        match client.join(&allowed, &admitted, producer, Vec::new()).await {
+            // DURABILITY: this begins no transaction. The coordinator refuses the offsets and the
+            // commit for the same reason, so the client can only abort.
+            Err(UNKNOWN_PRODUCER_ID) if client.is_librdkafka() => Ok(()),
+            joined => joined.map(drop),
+        }
     };
     let error_code = added.await.err().unwrap_or(NONE);
     AddOffsetsToTxnResponse { error_code, throttle_time_ms: 0 }
+}
+
+/// Returns true if this node is the coordinator, and has received offsets since the last
+/// AddOffsetsToTxn of a transactional id.
+pub(super) async fn has_offsets(client: &Client, id: &str) -> bool {
+    let admitted = client.admit_transaction(id, Api::AddOffsetsToTxn).await;
+    admitted.is_ok_and(|(_, admitted)| client.server.bindings.has_offsets(&admitted))
 }
 
 /// Serves a TxnOffsetCommit request.
@@ -364,6 +394,7 @@ async fn hold(client: &Client, request: &TxnOffsetCommitRequest) -> Result<Vec<i
     let (allowed, admitted) =
         client.admit_transaction(&request.transactional_id, Api::TxnOffsetCommit).await?;
     let producer = producer_of(request.producer_id, request.producer_epoch)?;
+    client.server.bindings.note_offsets(&admitted);
     let (consumer, group, commits) = offsets_to_hold(client, request).await?;
     let log_ids = commits.iter().flatten().map(|(log, _)| (*log).into()).collect();
     let gate = &client.server.gate;
@@ -450,6 +481,11 @@ async fn finish(client: &Client, request: &EndTxnRequest) -> Result<(), i16> {
         return Err(REPEAT);
     }
     let finished = finished?;
+    if client.is_librdkafka() && !is_committed && finished.ended.is_none() {
+        // The coordinator knows no transaction of this producer. The abort succeeds in the client
+        // once it has asked for a new one.
+        return Err(UNKNOWN_PRODUCER_ID);
+    }
     bindings.note_end(&admitted, number, is_committed);
     let counters = gate.counters();
     let counter = if is_committed {

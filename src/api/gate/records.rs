@@ -11,7 +11,7 @@ use quipu_engine::partition::{Fetched, Handle, ProducerSummary};
 use quipu_engine::raft::ReplicaStatus;
 use quipu_protocol::batch::kafka::Times;
 use quipu_protocol::proto::access::Permission;
-use quipu_protocol::proto::internal::ServeKafkaRequest;
+use quipu_protocol::proto::internal::{ServeKafkaRequest, ServeKafkaResponse};
 use quipu_protocol::proto::v1::{Acks, PartitionOffset};
 use quipu_protocol::types::{LogId, NodeId};
 
@@ -85,11 +85,11 @@ impl Caller {
         node: NodeId,
         mut request: ServeKafkaRequest,
         call: RequestContext,
-    ) -> Result<Bytes, Error> {
+    ) -> Result<ServeKafkaResponse, Error> {
         if let Some(user) = self.user() {
             user.pass_on(&mut request);
         }
-        Ok(self.context().forward(node, request, call).await?.response)
+        self.context().forward(node, request, call).await
     }
 }
 

@@ -31,7 +31,7 @@ use crate::messages::groups::{
 };
 use crate::messages::records::NodeEndpoint;
 use crate::metadata::is_live;
-use crate::{acls, call, remove_repeated, share};
+use crate::{acls, call, remove_repeated, share, stall};
 
 /// The type of a member that does not use the classic protocol.
 const CONSUMER_MEMBER: i8 = 1;
@@ -48,7 +48,11 @@ pub(crate) async fn find(
     mut request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     remove_repeated(&mut request.coordinator_keys, String::clone);
-    let leader = coordinator_node(&client.server.gate).await;
+    let leader = if stall::is_too_early(&client, request.key_type) {
+        None
+    } else {
+        coordinator_node(&client.server.gate).await
+    };
     let endpoint = leader.and_then(|leader| client.brokers().endpoint(leader));
     let coordinator = |key: String| match endpoint.clone() {
         Some(NodeEndpoint { node_id, host, port, .. }) => {

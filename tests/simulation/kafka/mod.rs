@@ -6,6 +6,7 @@ mod consumer;
 mod fields;
 pub mod followers;
 mod forwarding;
+mod lost_producers;
 pub mod members;
 mod one_address;
 mod share;

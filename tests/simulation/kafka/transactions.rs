@@ -48,7 +48,7 @@ const UNKNOWN_PRODUCER_ID: i16 = 59;
 pub struct Producer {
     nodes: Vec<SocketAddr>,
     /// The connection to the coordinator.
-    client: Client,
+    pub(super) client: Client,
     id: i64,
     epoch: i16,
     next_sequence: i32,
@@ -99,6 +99,21 @@ impl Producer {
         Self { nodes: nodes.to_vec(), client, id, epoch, next_sequence: 0 }
     }
 
+    /// Connects to the coordinator of other nodes, and keeps the producer.
+    pub(super) async fn move_to(&mut self, nodes: &[SocketAddr]) {
+        self.nodes = nodes.to_vec();
+        self.client = connect(nodes).await;
+    }
+
+    /// Asks for the next producer, as a client does after UNKNOWN_PRODUCER_ID.
+    pub(super) async fn renew(&mut self) {
+        let renewed = init(&mut self.client, TIMEOUT_MS, (self.id, self.epoch)).await;
+        assert_eq!(renewed.error_code, 0);
+        self.id = renewed.producer_id;
+        self.epoch = renewed.producer_epoch;
+        self.next_sequence = 0;
+    }
+
     /// Sends a request to the coordinator until its error code is final.
     async fn call<R: Value>(
         &mut self,
@@ -120,7 +135,7 @@ impl Producer {
         }
     }
 
-    async fn add_partition(&mut self) -> i16 {
+    pub(super) async fn add_partition(&mut self) -> i16 {
         let request = self.add_request();
         let code = |added: &AddPartitionsToTxnResponse| {
             added.results_by_topic[0].results_by_partition[0].partition_error_code
@@ -128,7 +143,7 @@ impl Producer {
         self.call(Api::AddPartitionsToTxn, 3, &request, code).await
     }
 
-    async fn add_offsets(&mut self) -> i16 {
+    pub(super) async fn add_offsets(&mut self) -> i16 {
         let request = AddOffsetsToTxnRequest {
             transactional_id: ID.to_owned(),
             producer_id: self.id,
@@ -180,7 +195,7 @@ impl Producer {
         self.hold(0).await
     }
 
-    async fn hold(&mut self, offset: i64) -> i16 {
+    pub(super) async fn hold(&mut self, offset: i64) -> i16 {
         let request = self.offset_request(offset);
         let code = |held: &TxnOffsetCommitResponse| held.topics[0].partitions[0].error_code;
         self.call(Api::TxnOffsetCommit, 3, &request, code).await
