@@ -164,6 +164,9 @@ impl ApiService {
 
     /// Admits a request that needs several calls, before its body is received.
     pub async fn admit(&self, request: &mut Request<Body>) -> Result<(Caller, CallPermit), Error> {
+        if !self.gate.is_primary() {
+            self.state.balancer_checks().until_noticed().await;
+        }
         self.state.check_available(Availability::OnlyPrimary)?;
         admit(&self.gate, Listener::Clients, Method::Receive, request).await
     }

@@ -14,6 +14,7 @@
 //! * Expensive decompression and reads that may wait for the disk run on separate threads, so that
 //!   they do not delay other calls.
 
+pub mod balancer;
 pub(crate) mod freshness;
 pub(crate) mod history;
 pub(crate) mod key_orders;
@@ -45,6 +46,7 @@ use quipu_protocol::types::{LogId, NodeId};
 use tokio::sync::{Mutex, MutexGuard, RwLock};
 use tokio::time::{Instant, sleep};
 
+use self::balancer::BalancerChecks;
 use self::freshness::Confirmations;
 use self::key_orders::KeyOrders;
 use self::measurements::Measured;
@@ -106,6 +108,7 @@ struct Inner {
     confirmations: Confirmations,
     /// True once the node knows that no other cluster had taken over when it started.
     is_role_confirmed: AtomicBool,
+    balancer_checks: BalancerChecks,
     /// Locked while the node reserves a range of producer ids, so that none are wasted.
     reserving_producer_ids: Mutex<()>,
     placing_replicas: Mutex<()>,
@@ -164,6 +167,7 @@ impl Context {
             filter_runs: ThreadBudget::new(limits.batch_checks_max),
             confirmations: Confirmations::default(),
             is_role_confirmed: AtomicBool::new(false),
+            balancer_checks: BalancerChecks::default(),
             reserving_producer_ids: Mutex::default(),
             placing_replicas: Mutex::default(),
             webhook_senders: RwLock::default(),
@@ -262,6 +266,10 @@ impl Context {
     /// Returns the memory for records that clients have not read yet.
     pub fn read_buffer(&self) -> &ReadBuffer {
         &self.0.read_buffer
+    }
+
+    pub fn balancer_checks(&self) -> &BalancerChecks {
+        &self.0.balancer_checks
     }
 
     pub fn counters(&self) -> &Arc<Counters> {

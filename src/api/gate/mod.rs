@@ -85,6 +85,7 @@ pub use self::topology::Topology;
 pub use self::transactions::{Enlisted, TransactionCoordinator};
 use crate::access::Access;
 use crate::clients::connections::ClientEntry;
+use crate::context::balancer::BalancerChecks;
 use crate::context::primary::Availability;
 use crate::counters::Counters;
 use crate::exchange::publisher::Publisher;
@@ -138,6 +139,10 @@ impl Gate {
     /// Returns true if all nodes run this version, and none can return to the previous one.
     pub fn is_finalized(&self) -> bool {
         self.context().level() >= quipu_protocol::types::Level::SECOND
+    }
+
+    pub fn balancer_checks(&self) -> &BalancerChecks {
+        self.context().balancer_checks()
     }
 
     pub fn counters(&self) -> &Arc<Counters> {

@@ -32,11 +32,6 @@ pub(super) async fn collect(
     let answers = join_all(alive.map(async |node| (node, ask(client, node).await))).await;
     // If all nodes advertise the address of one load balancer, any node may answer there.
     let has_one_address = cluster.nodes.windows(2).all(|pair| pair[0].address == pair[1].address);
-    if has_one_address && cluster.nodes.len() > 1 {
-        let what = format!("all nodes advertise {}", cluster.nodes[0].address);
-        let remedy = "unless that is a load balancer, correct `advertise` of the nodes";
-        found.findings.push(Finding::note("cluster", what, remedy));
-    }
     let mut ahead_ms = Vec::new();
     for (node, answer) in answers {
         match answer {

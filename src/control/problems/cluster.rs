@@ -64,6 +64,18 @@ fn of_leader(cluster: &DescribeClusterResponse, silences: &Silences) -> Option<F
     Some(Finding::problem("cluster", "no leader for the cluster metadata", remedy))
 }
 
+/// Returns a note if all nodes advertise one address. For a cluster that no load balancer checks.
+pub(super) fn of_shared_address(nodes: &[Node]) -> Option<Finding> {
+    let [first, _, ..] = nodes else { return None };
+    if nodes.iter().any(|node| node.address != first.address) {
+        return None;
+    }
+    let what = format!("all nodes advertise {}", first.address);
+    let remedy = "if that is a load balancer, let it check /primary on the HTTP port of each node; \
+                  otherwise correct `advertise` of the nodes";
+    Some(Finding::note("cluster", what, remedy))
+}
+
 fn of_versions(nodes: &[Node]) -> Option<Finding> {
     let mut versions: Vec<&str> = nodes.iter().map(|node| node.version.as_str()).collect();
     versions.sort();

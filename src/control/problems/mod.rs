@@ -139,6 +139,9 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     let silences = silences(&cluster, &reports).await;
     let is_replaceable = is_replaceable(&cluster, &state);
     let mut findings = cluster::check(&cluster, &reports, &silences, is_replaceable);
+    if !context.balancer_checks().are_regular() {
+        findings.extend(cluster::of_shared_address(&cluster.nodes));
+    }
     findings.extend(reports.iter().flat_map(|report| nodes::check(&report.node)));
     findings.extend(of_partitions(context, &state, &cluster, &silences));
     findings.extend(partitions::of_few_replicas(&state));

@@ -192,14 +192,10 @@ impl Ports {
     pub(super) fn open(&mut self, context: &Context, config: &ServerConfig, is_ready: IsReady) {
         let probed = context.clone();
         self.is_primary.get_or_init(|| {
-            PrimaryCheck(Box::new(move || match probed.local_state() {
-                // A removed node drains without stopping.
-                Ok(_) if probed.is_draining() => Err("draining".to_owned()),
-                Ok(_) if probed.check_not_cut_off().is_err() => {
-                    Err("cut off from the other nodes".to_owned())
-                }
-                Ok(state) => probed.check_primary(&state).map_err(|reason| reason.to_string()),
-                Err(error) => Err(error.to_string()),
+            PrimaryCheck(Box::new(move || {
+                let checked = check_primary(&probed);
+                probed.balancer_checks().note(checked.is_ok());
+                checked
             }))
         });
         let kafka = config.kafka;
@@ -272,6 +268,19 @@ impl Ports {
         // The metrics and the node hold each other. Both would stay in memory when the node starts
         // again.
         self.samples.clear();
+    }
+}
+
+/// Fails with the reason why a load balancer must not send clients to this node.
+fn check_primary(context: &Context) -> Result<(), String> {
+    match context.local_state() {
+        // A removed node drains without stopping.
+        Ok(_) if context.is_draining() => Err("draining".to_owned()),
+        Ok(_) if context.check_not_cut_off().is_err() => {
+            Err("cut off from the other nodes".to_owned())
+        }
+        Ok(state) => context.check_primary(&state).map_err(|reason| reason.to_string()),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -352,6 +361,11 @@ async fn serve_amqp(
             Some(connection) = connections.recv() => {
                 if !gate.is_primary() {
                     // A standby closes the connection, so that the client tries its next address.
+                    let noticed = gate.balancer_checks().until_noticed();
+                    open.spawn(async move {
+                        noticed.await;
+                        drop(connection);
+                    });
                     continue;
                 }
                 let port::RawConnection { stream, received, permit, .. } = connection;

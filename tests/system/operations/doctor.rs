@@ -121,7 +121,13 @@ async fn nodes_can_share_the_address_of_a_load_balancer() {
     let advertise = format!("--advertise={}", cluster.node(1).addresses.clients);
     cluster.iter_mut().for_each(|node| node.set(&advertise));
     cluster.start_all().await;
-    wait_for_report(&cluster, 0).await;
+    assert!(wait_for_report(&cluster, 0).await.to_string().contains("all nodes advertise"));
+    let is_silent = async || {
+        cluster.iter().for_each(|node| drop(node.get("/primary")));
+        let (code, report) = diagnose(&cluster, &[]);
+        (code == Some(0) && !report.to_string().contains("all nodes advertise")).then_some(())
+    };
+    wait_for("a report without the note, because the nodes are checked", is_silent).await;
     cluster.node(3).kill();
     cluster.wait_for_output(&["doctor"], "no server runs").await;
 }
