@@ -2,12 +2,13 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Properties;
+import org.apache.kafka.clients.consumer.ConsumerRecords;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.KafkaException;
 
-/** The program with Kafka's own client for the test in {@code mod.rs}. It uses transactions. */
+/** The program with Kafka's own client for the tests in {@code mod.rs}: an exactly-once loop. */
 public class Transactions {
     private static final String STRINGS = "org.apache.kafka.common.serialization.String";
 
@@ -23,13 +24,20 @@ public class Transactions {
             "value.serializer", STRINGS + "Serializer");
         KafkaProducer<String, String> producer = new KafkaProducer<>(config(writes));
         producer.initTransactions();
-        for (int number = 0; ; number++) {
-            String value = "java-" + number;
+        KafkaConsumer<String, String> consumer = subscribe("numbers", "java-once", Map.of(
+            "enable.auto.commit", "false",
+            "max.poll.records", "1"));
+        while (true) {
+            ConsumerRecords<String, String> records = consumer.poll(Duration.ofSeconds(1));
+            if (records.isEmpty()) {
+                continue;
+            }
+            String value = "java-" + records.iterator().next().value();
             producer.beginTransaction();
             try {
                 producer.send(new ProducerRecord<>("java", value, value));
+                producer.sendOffsetsToTransaction(records.nextOffsets(), consumer.groupMetadata());
                 // Most takeovers then find an open transaction.
-                producer.flush();
                 Thread.sleep(50);
                 producer.commitTransaction();
                 System.out.println("sent " + value);
@@ -37,23 +45,33 @@ public class Transactions {
                 System.err.println("aborting: " + error);
                 // This fails if the producer cannot continue.
                 producer.abortTransaction();
+                consumer.committed(consumer.assignment()).forEach(
+                    (partition, position) ->
+                        consumer.seek(partition, position == null ? 0 : position.offset()));
             }
         }
     }
 
     private static void receive() {
-        Map<String, String> reads = Map.of(
-            "group.id", "java",
-            "isolation.level", "read_committed",
-            "auto.offset.reset", "earliest",
-            "key.deserializer", STRINGS + "Deserializer",
-            "value.deserializer", STRINGS + "Deserializer");
-        KafkaConsumer<String, String> consumer = new KafkaConsumer<>(config(reads));
-        consumer.subscribe(List.of("java"));
+        KafkaConsumer<String, String> consumer = subscribe("java", "java", Map.of());
         while (true) {
             consumer.poll(Duration.ofSeconds(1))
                 .forEach(record -> System.out.println("got " + record.value()));
         }
+    }
+
+    private static KafkaConsumer<String, String> subscribe(
+            String topic, String group, Map<String, String> rest) {
+        Properties config = config(Map.of(
+            "group.id", group,
+            "isolation.level", "read_committed",
+            "auto.offset.reset", "earliest",
+            "key.deserializer", STRINGS + "Deserializer",
+            "value.deserializer", STRINGS + "Deserializer"));
+        config.putAll(rest);
+        KafkaConsumer<String, String> consumer = new KafkaConsumer<>(config);
+        consumer.subscribe(List.of(topic));
+        return consumer;
     }
 
     private static Properties config(Map<String, String> rest) {

@@ -1,10 +1,9 @@
-// Command franz is the program with franz-go for the test in `mod.rs`.
+// Command franz is the program with franz-go for the tests in `mod.rs`.
 package main
 
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"fmt"
 	"log"
 	"os"
@@ -21,13 +20,9 @@ func must(err error) {
 }
 
 func main() {
-	ca, err := os.ReadFile(os.Getenv("QUIPU_CA"))
-	must(err)
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(ca)
 	client, err := kgo.NewClient(
 		kgo.SeedBrokers(os.Getenv("PROXY")),
-		kgo.DialTLSConfig(&tls.Config{RootCAs: roots}),
+		kgo.DialTLSConfig(&tls.Config{}),
 		kgo.SASL(plain.Auth{User: "shop", Pass: os.Getenv("TOKEN")}.AsMechanism()),
 		// A proxy without a primary closes new connections, which franz-go would not retry.
 		kgo.AlwaysRetryEOF(),

@@ -1,9 +1,11 @@
 //! Real clients keep running through a switchover, a failover from a site that has gone silent, its
-//! return, and the switchover back. Both clusters have three nodes and TLS.
+//! return, and the switchover back, and through restarts of nodes. Each cluster has three nodes and
+//! TLS.
 //!
 //! Quipu's libraries know the addresses of both clusters. All other clients know only HAProxy, with
-//! the configuration in `deploy`. Each program sends numbered messages and receives them again. It
-//! prints `sent NAME-NUMBER` after an acknowledgement, and `got NAME-NUMBER` for each delivery.
+//! the configuration in `deploy`.
+
+mod programs;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -12,13 +14,18 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use quipu::client::{NewTopic, Token};
+use quipu::batch::Record;
+use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig, Token};
 use quipu::proto::v1::{FetchRequest, Permission};
 use quipu_testing::queues::create_group_of;
 use quipu_testing::users::create_user;
 use quipu_testing::{Cluster, Node, Process, Wait, command, free_address, tls};
+use tokio::sync::Mutex;
 use tokio::time::sleep;
 
+use self::programs::{
+    ALL_OF_KAFKA, CONFLUENT, CONFLUENT_ONCE, JAVA_ONCE, KAFKAJS, Kind, Program, USUAL,
+};
 use crate::programs::{expect_success, script, shell};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -26,105 +33,58 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
 /// The time limit for a client to continue. The test prints how long each one needs.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PACE: Duration = Duration::from_millis(50);
-
-/// A client, with its scripts to build and to run it.
-#[derive(Clone, Copy)]
-struct Program {
-    name: &'static str,
-    build: &'static str,
-    run: &'static str,
-    kind: Kind,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    /// The driver of a library's conformance test, which uses the topic `orders`.
-    Library,
-    /// A program that uses the topic with its name.
-    Stream,
-    /// A program that declares its own queue.
-    Queue,
-}
-
-const fn python(name: &'static str, kind: Kind) -> Program {
-    Program { name, build: "", run: r#"exec python "$SOURCES/clients.py" "$NAME""#, kind }
-}
-
-const PROGRAMS: [Program; 8] = [
-    Program {
-        name: "rust",
-        build: "",
-        run: r#"exec "$(dirname "$SERVER_PROGRAM")/examples/driver" "$@""#,
-        kind: Kind::Library,
-    },
-    Program {
-        name: "python",
-        build: "",
-        run: r#"PYTHONPATH=$ROOT/src/sdk/python exec python "$SOURCES/../sdk/driver.py" "$@""#,
-        kind: Kind::Library,
-    },
-    Program {
-        name: "go",
-        build: r#"go build -C "$ROOT/src/sdk/go" -o "$BUILD/driver" "$SOURCES/../sdk/driver.go""#,
-        run: r#"exec ./driver "$@""#,
-        kind: Kind::Library,
-    },
-    Program {
-        name: "franz",
-        build: r#"
-            cp "$SOURCES/franz.go" .
-            test -e go.mod || go mod init clients
-            go get github.com/twmb/franz-go@v1.22.6
-            go mod tidy
-            go build -o franz .
-        "#,
-        run: "exec ./franz",
-        kind: Kind::Stream,
-    },
-    python("confluent", Kind::Stream),
-    python("pika", Kind::Queue),
-    python("celery", Kind::Queue),
-    python("boto3", Kind::Queue),
-];
-
-const JAVA: Program = Program {
-    name: "java",
-    build: r#"
-        cp "$SOURCES/../kafka/java/pom.xml" .
-        test -e libs || mvn --quiet --batch-mode dependency:copy-dependencies -DoutputDirectory=libs
-        javac -d classes -cp 'libs/*' "$SOURCES/Transactions.java"
-    "#,
-    run: "exec java -Xmx128m -XX:TieredStopAtLevel=1 -cp 'libs/*:classes' Transactions",
-    kind: Kind::Stream,
-};
+/// The number of inputs for transforms, which lasts for 20 minutes.
+const NUMBERS: u64 = 24_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_follow_each_takeover() {
-    check(&PROGRAMS).await;
+    take_over(&USUAL).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and Maven"]
-async fn kafkas_java_client_follows_each_takeover_with_transactions() {
-    check(&[JAVA]).await;
+async fn exactly_once_jobs_of_java_and_librdkafka_follow_each_takeover() {
+    take_over(&[JAVA_ONCE, CONFLUENT_ONCE, CONFLUENT]).await;
 }
 
-async fn check(programs: &[Program]) {
-    tls::require();
-    for program in programs {
-        let directory = format!("standby/{}", program.name);
-        let built = shell(&directory, program.build, BUILD_TIMEOUT, |shell| {
-            shell.env("ROOT", ROOT).env("SOURCES", format!("{ROOT}/tests/system/standby"));
-        });
-        expect_success(program.name, &built.await);
+#[tokio::test(flavor = "multi_thread")]
+async fn kafka_clients_behind_the_proxy_lose_nothing_while_nodes_are_killed() {
+    restart_nodes(&[CONFLUENT, CONFLUENT_ONCE, KAFKAJS], &[Node::kill]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "the compilers need minutes"]
+async fn all_kafka_clients_behind_the_proxy_lose_nothing_while_nodes_are_killed() {
+    let terminate = |node: &mut Node| node.terminate().unwrap();
+    restart_nodes(&ALL_OF_KAFKA, &[Node::kill, terminate, Node::kill]).await;
+}
+
+/// Restarts each node of a single cluster once for each way to stop it.
+async fn restart_nodes(programs: &[Program], stops: &[fn(&mut Node)]) {
+    let mut test = Test::start(programs, 0).await;
+    test.expect_progress("the start").await;
+    for stop in stops {
+        for id in test.hq.ids() {
+            stop(test.hq.node(id));
+            test.expect_progress(&format!("the end of node {id}")).await;
+            test.hq.node(id).start();
+            test.hq.wait_until_healthy().await;
+        }
     }
-    let mut test = Test::start(programs).await;
+    test.expect_no_loss().await;
+    test.expect_order(&test.hq).await;
+}
+
+async fn take_over(programs: &[Program]) {
+    let mut test = Test::start(programs, 3).await;
     test.expect_progress("the start").await;
 
     test.wait_until_ready().await;
     run(&test.dr, &["standby", "switchover"]);
     test.expect_progress("the switchover").await;
     test.expect_no_loss().await;
+    test.expect_order(&test.dr).await;
+    let before_failover = test.results();
 
     // The standby misses the last records of the primary, which then stops answering anyone.
     test.wait_until_ready().await;
@@ -134,10 +94,15 @@ async fn check(programs: &[Program]) {
     test.hq.start_all().await;
     run(&test.hq, &["standby", "failover", "--yes"]);
     test.expect_progress("the failover").await;
+    let may_repeat = &test.results() - &before_failover;
 
     test.dr.iter().for_each(Node::resume);
     test.wait_until_ready().await;
     test.expect_progress("the return").await;
+    // The transforms have computed these results again.
+    for program in programs.iter().filter(|it| it.kind == Kind::Transform) {
+        run(&test.dr, &["standby", "diverged", "discard", "--yes", program.name]);
+    }
     let resent = run(&test.dr, &["standby", "diverged", "resend"]);
     assert!(!resent.contains("resent 0 ") && !resent.contains("skipped"), "{resent}");
     test.expect_no_loss().await;
@@ -147,6 +112,33 @@ async fn check(programs: &[Program]) {
     test.expect_progress("the switchover back").await;
     test.expect_no_loss().await;
     test.expect_records_in_topics().await;
+    test.expect_each_result(&test.dr, &may_repeat).await;
+}
+
+async fn build(programs: &[Program]) {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+    let _lock = ONE_AT_A_TIME.lock().await;
+    for Program { name, build, .. } in programs {
+        let directory = format!("standby/{name}");
+        let built = shell(&directory, build, BUILD_TIMEOUT, |shell| {
+            shell.env("ROOT", ROOT).env("SOURCES", format!("{ROOT}/tests/system/standby"));
+            shell.env("NAME", name);
+        });
+        expect_success(name, &built.await);
+    }
+}
+
+/// Creates the inputs of the transforms.
+async fn create_numbers(admin: &Client) {
+    admin.create_topic(NewTopic::new("numbers").partitions(1)).await.unwrap();
+    let producer = admin.producer(ProducerConfig::new("numbers")).await.unwrap();
+    for number in 0..NUMBERS {
+        let value = number.to_string();
+        let record = Record { value: Some(value.as_bytes()), ..Record::default() };
+        // `close` reports the failure of any record.
+        drop(producer.send(&record).await.unwrap());
+    }
+    producer.close(TIMEOUT).await.unwrap();
 }
 
 /// Runs a command in one cluster, and returns its output.
@@ -166,13 +158,18 @@ struct Test {
 }
 
 impl Test {
-    async fn start(programs: &[Program]) -> Self {
+    /// Starts the programs with the primary `hq`. Without `standby_nodes`, it has no standby.
+    async fn start(programs: &[Program], standby_nodes: u64) -> Self {
+        tls::require();
+        build(programs).await;
         let proxy = free_address().port();
-        let (mut hq, mut dr) = (Cluster::new(3), Cluster::new(3));
+        let (mut hq, mut dr) = (Cluster::new(3), Cluster::new(standby_nodes));
         let join = |cluster: &mut Cluster, name: &str, peer: &Cluster| {
             for node in cluster.iter_mut() {
                 node.set(&format!("--cluster-name={name}"));
-                node.set(&format!("--standby-peer={}", peer.servers().join(",")));
+                if standby_nodes > 0 {
+                    node.set(&format!("--standby-peer={}", peer.servers().join(",")));
+                }
                 node.set(&format!("--advertise=localhost:{proxy}"));
             }
         };
@@ -180,19 +177,24 @@ impl Test {
         join(&mut dr, "dr", &hq);
         let mut test = Self { hq, dr, programs: programs.to_vec(), processes: Vec::new() };
         test.start_proxy(proxy);
-        tokio::join!(test.hq.start_all(), test.dr.start_all());
-        test.hq.wait_for_output(&["standby", "status"], "neither").await;
-        run(&test.hq, &["standby", "failover", "--yes"]);
+        if standby_nodes > 0 {
+            tokio::join!(test.hq.start_all(), test.dr.start_all());
+            test.hq.wait_for_output(&["standby", "status"], "neither").await;
+            run(&test.hq, &["standby", "failover", "--yes"]);
+        } else {
+            test.hq.start_all().await;
+        }
 
         let admin = test.hq.client();
         let grants = [Permission::Read, Permission::Write, Permission::Group, Permission::Manage];
         let token = create_user(&admin, "shop", &grants.map(|may| (may, "*"))).await;
         fs::write(test.path("token"), token.reveal()).unwrap();
         admin.create_topic(NewTopic::new("orders").partitions(3)).await.unwrap();
+        create_numbers(&admin).await;
         for program in programs {
             match program.kind {
                 Kind::Library => create_group_of(&admin, program.name, &["orders"]).await,
-                Kind::Stream => {
+                Kind::Stream | Kind::Transform => {
                     admin.create_topic(NewTopic::new(program.name).partitions(3)).await.unwrap();
                 }
                 Kind::Queue => {}
@@ -221,7 +223,10 @@ impl Test {
                 config = config.replace(&format!("{name}-{id}:7401 port 7601"), &own);
             }
         }
-        fs::write(self.path("haproxy.cfg"), config).unwrap();
+        // These lines belong to a standby that the test does not have.
+        let lines: String =
+            config.split_inclusive('\n').filter(|it| !it.contains(":7401 port")).collect();
+        fs::write(self.path("haproxy.cfg"), lines).unwrap();
         let mut proxy = command("haproxy");
         proxy.args(["-db", "-n", "1000", "-f"]).arg(self.path("haproxy.cfg"));
         proxy.stderr(self.append_to("haproxy.errors"));
@@ -234,7 +239,9 @@ impl Test {
             let mut shell = script(&format!("standby/{name}"), run);
             shell.env("ROOT", ROOT).env("SOURCES", format!("{ROOT}/tests/system/standby"));
             shell.env("SERVER_PROGRAM", env!("CARGO_BIN_EXE_quipu")).env("NAME", name);
-            shell.env("QUIPU_CA", tls::of_nodes().dir.unwrap().join("ca.crt"));
+            // Go takes its authorities from the second variable.
+            let ca = tls::of_nodes().dir.unwrap().join("ca.crt");
+            shell.env("QUIPU_CA", &ca).env("SSL_CERT_FILE", &ca);
             shell.env("QUIPU_TOKEN", self.path("token")).env("TOKEN", token.reveal());
             shell.env("PROXY", format!("localhost:{proxy}")).env_remove("PYTHONUNBUFFERED");
             shell.args(arguments).stdin(Stdio::piped()).stdout(self.append_to(name));
@@ -328,27 +335,57 @@ impl Test {
 
     /// Checks that the primary has each record that a consumer of a topic has got.
     async fn expect_records_in_topics(&self) {
-        let client = self.dr.client();
-        for Program { name, kind, .. } in self.programs.iter().filter(|it| it.kind != Kind::Queue) {
-            let topic = if *kind == Kind::Library { "orders" } else { name }.to_owned();
-            let mut missing = self.numbers(name, "got");
-            for end in client.describe_topic(&topic).await.unwrap().partitions {
-                let mut request = FetchRequest {
-                    topic: topic.clone(),
-                    partition: end.index,
-                    ..Default::default()
-                };
-                while Some(request.offset) < end.high_watermark {
-                    let fetched = client.call(request.clone()).await.unwrap();
-                    for value in fetched.records.into_iter().filter_map(|record| record.value) {
-                        let number = number_in(str::from_utf8(&value).unwrap(), name);
-                        number.inspect(|number| _ = missing.remove(number));
-                    }
-                    request.offset = fetched.next_offset;
-                }
-            }
-            assert!(missing.is_empty(), "the primary lacks {missing:?} of {name}");
+        for program in self.programs.iter().filter(|it| it.kind != Kind::Queue) {
+            let got = self.numbers(program.name, "got");
+            let missing = &got - &stored(&self.dr, program).await.concat().into_iter().collect();
+            assert!(missing.is_empty(), "the primary lacks {missing:?} of {}", program.name);
         }
+    }
+
+    /// Checks that the partitions have all acknowledged records in the order in which they were
+    /// sent. Also checks the results of transforms.
+    async fn expect_order(&self, primary: &Cluster) {
+        for program in self.programs.iter().filter(|it| it.kind != Kind::Queue) {
+            let name = program.name;
+            let sent = self.numbers(name, "sent");
+            let partitions = stored(primary, program).await;
+            let mut found = BTreeSet::new();
+            for numbers in &partitions {
+                // A producer without idempotence can store a record twice.
+                let firsts = numbers.iter().filter(|n| sent.contains(n) && found.insert(**n));
+                let firsts: Vec<_> = firsts.collect();
+                assert!(firsts.is_sorted(), "{name} has changed the order: {firsts:?}");
+            }
+            // The last record of a library can still be on its way.
+            if program.kind != Kind::Library {
+                assert!(sent == found, "{name} has lost {:?}", &sent - &found);
+            }
+        }
+        self.expect_each_result(primary, &BTreeSet::new()).await;
+    }
+
+    /// Checks that no transform has skipped a number, and that it has repeated only those that it
+    /// has in `may_repeat`.
+    async fn expect_each_result(&self, primary: &Cluster, may_repeat: &BTreeSet<(&str, u64)>) {
+        for program in self.programs.iter().filter(|it| it.kind == Kind::Transform) {
+            let name = program.name;
+            let last = *self.numbers(name, "sent").last().unwrap();
+            let results = stored(primary, program).await.concat();
+            for number in 0..=last {
+                let count = results.iter().filter(|result| **result == number).count();
+                let is_allowed = count == 1 || (count > 1 && may_repeat.contains(&(name, number)));
+                assert!(is_allowed, "{name} has {count} results for {number}");
+            }
+        }
+    }
+
+    /// Returns the numbers that transforms have sent, each with the name of its program.
+    fn results(&self) -> BTreeSet<(&'static str, u64)> {
+        let mut results = BTreeSet::new();
+        for Program { name, .. } in self.programs.iter().filter(|it| it.kind == Kind::Transform) {
+            results.extend(self.numbers(name, "sent").into_iter().map(|number| (*name, number)));
+        }
+        results
     }
 
     async fn wait_until_ready(&self) {
@@ -356,6 +393,30 @@ impl Test {
             cluster.wait_for_output(&["standby", "status"], " and ready to take over").await;
         }
     }
+}
+
+/// Returns the numbers that a program has stored in each partition of its topic.
+async fn stored(cluster: &Cluster, program: &Program) -> Vec<Vec<u64>> {
+    let client = cluster.client();
+    let topic = if program.kind == Kind::Library { "orders" } else { program.name };
+    let mut partitions = Vec::new();
+    for end in client.list_offsets(topic, Vec::new(), OffsetSpec::Latest).await.unwrap() {
+        let mut request = FetchRequest {
+            topic: topic.to_owned(),
+            partition: end.partition,
+            ..Default::default()
+        };
+        let mut numbers = Vec::new();
+        while request.offset < end.offset {
+            let fetched = client.call(request.clone()).await.unwrap();
+            for value in fetched.records.into_iter().filter_map(|record| record.value) {
+                numbers.extend(number_in(str::from_utf8(&value).unwrap(), program.name));
+            }
+            request.offset = fetched.next_offset;
+        }
+        partitions.push(numbers);
+    }
+    partitions
 }
 
 /// Returns the number in a value of this program.
