@@ -393,7 +393,7 @@ func (c *Client) withMetadata(ctx context.Context) (context.Context, error) {
 		return ctx, nil
 	}
 	token, err := c.config.token(ctx)
-	token = strings.TrimSpace(token)
+	token = bareToken(token)
 	if err == nil && !tokenPattern.MatchString(token) {
 		err = errors.New("a token must be one word of ASCII characters")
 	}

@@ -6,10 +6,8 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
-	"io/fs"
 	"log/slog"
 	"net"
-	"os"
 	"regexp"
 	"strconv"
 	"strings"
@@ -69,12 +67,12 @@ func WithLogger(logger *slog.Logger) Option { return func(c *config) { c.logger 
 
 func newConfig(options []Option) (*config, error) {
 	c := &config{
-		ca:       os.Getenv("QUIPU_CA"),
-		certFile: os.Getenv("QUIPU_CLIENT_CERT"),
+		ca:       variable("QUIPU_CA"),
+		certFile: variable("QUIPU_CLIENT_CERT"),
 		timeout:  30 * time.Second,
 		dialer:   new(net.Dialer).DialContext,
 	}
-	if token := os.Getenv("QUIPU_TOKEN"); token != "" {
+	if token := variable("QUIPU_TOKEN"); token != "" {
 		WithToken(token)(c)
 	}
 	for _, option := range options {
@@ -91,14 +89,14 @@ func newConfig(options []Option) (*config, error) {
 }
 
 func (c *config) loadTLS() error {
-	certFile, keyFile := c.certFile, os.Getenv("QUIPU_CLIENT_KEY")
+	certFile, keyFile := c.certFile, variable("QUIPU_CLIENT_KEY")
 	// A token is never sent without TLS.
 	if c.ca == "" && c.token == nil && certFile == "" {
 		return nil
 	}
 	c.tls = &tls.Config{}
-	if c.ca != "" && c.ca != "system" {
-		pem, err := os.ReadFile(c.ca)
+	if c.ca != "" && !strings.EqualFold(c.ca, "system") {
+		pem, err := readPEM(c.ca)
 		if err != nil {
 			return newError(ErrInvalidArgument, "cannot read the certificate authority: %v", err)
 		}
@@ -108,12 +106,12 @@ func (c *config) loadTLS() error {
 		}
 	}
 	if certFile != "" {
-		certificate, err := tls.LoadX509KeyPair(certFile, keyFile)
+		certificate, err := loadKeyPair(certFile, keyFile)
 		if err != nil {
 			return newError(ErrInvalidArgument, "cannot use QUIPU_CLIENT_CERT and QUIPU_CLIENT_KEY: %v", err)
 		}
 		c.tls.GetClientCertificate = func(asked *tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			current, err := tls.LoadX509KeyPair(certFile, keyFile)
+			current, err := loadKeyPair(certFile, keyFile)
 			if err != nil {
 				// The two files do not match while they are being renewed.
 				current = certificate
@@ -136,31 +134,36 @@ func (c *config) isLoginRenewable() bool {
 }
 
 func isToken(tokenOrFile string) bool {
-	return strings.HasPrefix(tokenOrFile, "quipu_") || strings.HasPrefix(tokenOrFile, "eyJ")
+	token := bareToken(tokenOrFile)
+	return (strings.HasPrefix(token, "quipu_") || strings.HasPrefix(token, "eyJ")) &&
+		!strings.HasSuffix(token, ".token")
 }
 
 func readToken(tokenOrFile string) (string, error) {
 	if isToken(tokenOrFile) {
 		return tokenOrFile, nil
 	}
-	content, err := os.ReadFile(tokenOrFile)
-	var failure *fs.PathError
-	if errors.As(err, &failure) {
-		// The path is not shown, because it may be a damaged token.
-		return "", errors.New("it is neither a token nor a readable file: " + failure.Err.Error())
+	content, err := readText(tokenOrFile)
+	if err != nil {
+		return "", errors.New("it is neither a token nor a readable file: " + err.Error())
 	}
-	return string(content), err
+	return content, nil
 }
 
 var (
 	addressPattern = regexp.MustCompile(`^(?:([\w.-]+)|\[([\da-fA-F:.]+)\])(?::(\d{1,5}))?$`)
+	secretPattern  = regexp.MustCompile(`@|quipu_\S+_[\da-f]{16}|eyJ|whsec_|PRIVATE KEY`)
 	tokenPattern   = regexp.MustCompile(`^[!-~]+$`)
 )
 
 func parseServers(servers string) ([]string, error) {
 	var addresses []string
-	servers = cmp.Or(servers, os.Getenv("QUIPU_SERVER"), "127.0.0.1")
-	for server := range strings.SplitSeq(servers, ",") {
+	servers = cmp.Or(servers, variable("QUIPU_SERVER"), "127.0.0.1")
+	if secretPattern.MatchString(servers) {
+		return nil, newError(ErrInvalidArgument,
+			"invalid server: use HOST:PORT, without a user or a secret")
+	}
+	for server := range strings.SplitSeq(strings.TrimRight(servers, ", "), ",") {
 		invalid := newError(ErrInvalidArgument,
 			`invalid server %q: use HOST:PORT, as "log-1:7401"`, server)
 		match := addressPattern.FindStringSubmatch(strings.TrimSpace(server))

@@ -20,7 +20,6 @@ All times are in seconds.
 
 from ._admin import Topics
 from ._client import Client, Consumer, Producer, Reader, Transaction, connect
-from ._connection import File, Token
 from ._encode import Compression
 from ._errors import (
     AlreadyExistsError,
@@ -43,6 +42,7 @@ from ._errors import (
 from ._position import Place, Position
 from ._producer import Delivery
 from ._records import Data, Gap, Headers, HeadersLike, Job, Record, RecordMetadata, TopicPartition
+from ._settings import File, Token
 
 __all__ = [
     "AlreadyExistsError",

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import math
-import os
 import queue
 import random
 import re
@@ -16,8 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import grpc
 from google.protobuf.descriptor_pb2 import MethodOptions
@@ -35,6 +33,7 @@ from ._errors import (
 )
 from ._log import log
 from ._runtime import Clock
+from ._settings import File, Pems, Token, addresses_of, is_literal, read_pems, read_token, variable
 from ._window import Window
 from .v1 import (
     bucket_pb2,
@@ -50,11 +49,6 @@ from .v1 import (
     user_pb2,
 )
 
-File = str | os.PathLike[str]
-"""The path of a file."""
-Token = File | Callable[[], str]
-"""A token, the path of a file with a token, or a function that returns a token."""
-
 _ACCEPTED_BYTES = 64 << 20
 # The time limit of one attempt. A node waits for a new leader until then.
 _ATTEMPT_TIMEOUT = 15.0
@@ -69,7 +63,6 @@ _PATIENCE_MAX = 600.0
 _DISCOVERY_TIMEOUT = 3.0
 # The time for which a search for a node that serves waits for an answer.
 _SEARCH_TIMEOUT = 0.5
-_ADDRESS = re.compile(r"([\w.-]+|\[[\da-fA-F:.]+\])(?::(\d{1,5}))?")
 _OPTIONS = [
     ("grpc.max_receive_message_length", _ACCEPTED_BYTES),
     # Despite its name, the first option is the time limit for connecting.
@@ -102,18 +95,10 @@ _METHODS = {
 }
 
 
-class _Pems(NamedTuple):
-    """The contents of the files for TLS."""
-
-    ca: bytes | None
-    key: bytes | None
-    cert: bytes | None
-
-
 class Node:
     """The two connections to a node. Like any channel, each connects when it is first used."""
 
-    def __init__(self, address: str, pems: _Pems | None, clock: Clock) -> None:
+    def __init__(self, address: str, pems: Pems | None, clock: Clock) -> None:
         self.address = address
         self.avoid_until = 0.0
         self.channel = _open_channel(address, pems, _OPTIONS + _PINGS)
@@ -149,7 +134,7 @@ class Node:
                 self.bulk_channel = _open_channel(self.address, self._pems, _OPTIONS)
                 channel.close()
 
-    def use(self, pems: _Pems | None) -> None:
+    def use(self, pems: Pems | None) -> None:
         """Replaces the connections if the files for TLS have changed."""
         with self._replacing:
             if pems == self._pems or self._is_closed:
@@ -188,18 +173,18 @@ class Connection:
         self.clock = clock
         self.closed = threading.Event()
         self.window = Window()
-        self._token = token or os.environ.get("QUIPU_TOKEN")
+        self._token = token or variable("QUIPU_TOKEN")
         if self._token:
-            _read_token(self._token)
-        self._read_pems = partial(_read_pems, ca, client_cert, client_key, bool(self._token))
+            read_token(self._token)
+        self._read_pems = partial(read_pems, ca, client_cert, client_key, bool(self._token))
         self._pems = pems = self._read_pems()
         self._is_renewable = (
-            not _is_literal(self._token) if self._token else bool(pems and pems.cert)
+            not is_literal(self._token) if self._token else bool(pems and pems.cert)
         )
         # The time until which a refused token or certificate may be renewed. It is None while the
         # cluster accepts them, and in the past until it has done so once.
         self._renew_by: float | None = -math.inf
-        self._nodes = [Node(address, pems, clock) for address in _addresses(servers)]
+        self._nodes = [Node(address, pems, clock) for address in addresses_of(servers)]
         # Otherwise, all clients would use the first node.
         random.SystemRandom().shuffle(self._nodes)
         self._current = self._nodes[0]
@@ -420,7 +405,7 @@ class Connection:
         if not self._token:
             return (accepted,)
         try:
-            return accepted, ("authorization", f"Bearer {_read_token(self._token)}")
+            return accepted, ("authorization", f"Bearer {read_token(self._token)}")
         except Exception as error:
             # The token could be read before, so its file or its issuer is probably back soon.
             raise UnavailableError(f"cannot get a token: {error!r}") from error
@@ -487,7 +472,7 @@ def _has_records(request: Message) -> bool:
     return isinstance(request, log_pb2.ProduceRequest | transaction_pb2.WriteRequest)
 
 
-def _open_channel(address: str, pems: _Pems | None, options: list[tuple[str, int]]) -> grpc.Channel:
+def _open_channel(address: str, pems: Pems | None, options: list[tuple[str, int]]) -> grpc.Channel:
     if pems is None:
         return grpc.insecure_channel(address, options)
     return grpc.secure_channel(address, grpc.ssl_channel_credentials(*pems), options)
@@ -505,67 +490,3 @@ def _method_of(request: Message) -> Any:
     if method is None:
         raise InvalidArgumentError(f"{type(request).__name__} is not the request of a unary call")
     return method
-
-
-def _addresses(servers: str | Iterable[str] | None) -> list[str]:
-    if servers is None:
-        servers = os.environ.get("QUIPU_SERVER") or "127.0.0.1:7401"
-    addresses = []
-    for server in servers.split(",") if isinstance(servers, str) else servers:
-        match = isinstance(server, str) and _ADDRESS.fullmatch(server.strip())
-        if not match or not 0 < int(match[2] or 7401) < 65536:
-            raise InvalidArgumentError(f'invalid server {server!r}: use HOST:PORT, as "log-1:7401"')
-        addresses.append(f"{match[1]}:{match[2] or 7401}")
-    if not addresses:
-        raise InvalidArgumentError("servers is empty: give the address of at least one node")
-    return addresses
-
-
-def _read_pems(
-    ca: File | None, cert: File | None, key: File | None, has_token: bool
-) -> _Pems | None:
-    ca = ca or os.environ.get("QUIPU_CA")
-    cert = cert or os.environ.get("QUIPU_CLIENT_CERT")
-    key = key or os.environ.get("QUIPU_CLIENT_KEY")
-    if bool(cert) != bool(key):
-        raise InvalidArgumentError("give both client_cert and client_key, or neither")
-    # A token is never sent without TLS.
-    if not (ca or cert or has_token):
-        return None
-    return _Pems(
-        _read_pem("ca", ca) if ca and ca != "system" else None,
-        _read_pem("client_key", key) if key else None,
-        _read_pem("client_cert", cert) if cert else None,
-    )
-
-
-def _read_pem(name: str, file: File) -> bytes:
-    try:
-        content = Path(file).read_bytes()
-    except OSError as error:
-        raise InvalidArgumentError(f"cannot read the file of {name}: {error.strerror}") from None
-    if b"-----BEGIN " not in content:
-        raise InvalidArgumentError(f"{name} must be a PEM file, and {file} is not one")
-    return content
-
-
-def _is_literal(token: Token) -> bool:
-    return isinstance(token, str) and token.startswith(("quipu_", "eyJ"))
-
-
-def _read_token(token: Token) -> str:
-    """Returns the present token. A file is read for each call, so that it can be replaced."""
-    if callable(token):
-        text = token()
-    elif _is_literal(token):
-        text = str(token)
-    else:
-        try:
-            text = Path(token).read_text(errors="replace")
-        except OSError as error:
-            # The argument is not shown, because it may be a damaged token.
-            message = f"token is neither a token nor a readable file: {error.strerror}"
-            raise InvalidArgumentError(message) from None
-    if not re.fullmatch(r"[!-~]+", text.strip()):
-        raise InvalidArgumentError("a token must be one word of ASCII characters")
-    return text.strip()

@@ -19,7 +19,7 @@ from . import _signals
 from ._admin import create_group, create_topic, prepare_group
 from ._append import Appender
 from ._buffer import Turn
-from ._connection import Connection, File, Token, adapt_to_gevent
+from ._connection import Connection, adapt_to_gevent
 from ._encode import Compression
 from ._errors import (
     ClosedError,
@@ -34,6 +34,7 @@ from ._reader import Cursor
 from ._records import Job, RecordMetadata
 from ._requests import Inbox
 from ._runtime import STOP_TIMEOUT, Future, Runtime, deadline_after
+from ._settings import File, Token
 from ._transaction import Changes, Writers
 from ._worker import Worker, WorkerOptions
 from .v1.cluster_pb2 import GetTopologyRequest

@@ -42,7 +42,6 @@ from ._admin import Topics, group_request, queue_request, topic_request
 from ._append import append_request, produce_request
 from ._buffer import Turn
 from ._client import first_reply
-from ._connection import File, Token
 from ._encode import Compression, encode_record
 from ._errors import ConflictError, Retry
 from ._member import Member, Options, Wanted
@@ -63,6 +62,7 @@ from ._records import (
 from ._requests import reply_address
 from ._runtime import Future
 from ._session import Session, exit_timeout
+from ._settings import File, Token
 from ._transaction import TRANSFORM_RECORDS_MAX, Changes
 from ._worker import PROCESSING_TIMEOUT, WorkerOptions
 from .v1.group_pb2 import CreateGroupRequest
