@@ -1,6 +1,8 @@
 // The address of a screen, like `#topic/orders?partition=0&from=500`. It has everything that
 // selects records, so that users can share it.
 
+import { parseTime } from './input.js'
+
 export function address() {
   const [, path, query] = location.hash.match(/^#?([^?]*)\??(.*)/)
   const [screen, ...names] = path.split('/').map(decodeURIComponent)
@@ -15,13 +17,11 @@ export function recordsAt(topic, options) {
 }
 
 // Returns the address for a place like `orders/0@500` or `orders@2026-12-01T10:00:00Z`, and null
-// for other text. A time without a zone is in the zone of the browser.
+// for other text. Throws for a time that `parseTime` refuses.
 export function placeOf(text) {
   const place = text.trim().match(/^([\w.-]+)(?:\/(\d+))?@(?:(\d+)|(\d{4}-\d\d-\d\d.*))$/)
   if (!place) return null
   const [, topic, partition, offset, time] = place
   if (offset) return recordsAt(topic, { partition, from: offset })
-  // JavaScript would read a date alone as UTC.
-  const from = new Date(time.length === 10 ? `${time}T00:00` : time).toJSON()
-  return from && recordsAt(topic, { partition, from })
+  return recordsAt(topic, { partition, from: parseTime(time).toJSON() })
 }

@@ -7,6 +7,7 @@ import { cluster, isHealthy } from './cluster.js'
 import { button, h, morph, withCommands } from './elements.js'
 import { exchange, exchanges } from './exchanges.js'
 import { group, groups, queues } from './groups.js'
+import { bareToken, reportAt } from './input.js'
 import { links } from './links.js'
 import { measure } from './metrics.js'
 import { page } from './page.js'
@@ -52,14 +53,14 @@ function currentScreen() {
 async function draw() {
   const { hash } = location
   if (!page.cluster || hash === refused) return
-  // An address like `#orders/0@500` is short for that of the record.
-  const place = placeOf(decodeURIComponent(hash.slice(1)))
-  if (place) return location.replace(place)
   const { screen, names } = currentScreen()
   const number = ++started
   let content
   let isRefused = false
   try {
+    // An address like `#orders/0@500` is short for that of the record.
+    const place = placeOf(decodeURIComponent(hash.slice(1)))
+    if (place) return location.replace(place)
     content = await SCREENS[screen](...names)
   } catch (error) {
     isRefused = error.code === 'permission_denied'
@@ -124,17 +125,19 @@ function find({ target }) {
 // Goes to the record that the search field names.
 function jump(event) {
   event.preventDefault()
-  const place = placeOf(page.search)
-  if (!place) return
-  page.search = ''
-  event.target.reset()
-  location.hash = place
+  reportAt(event.target.elements[0], () => {
+    const place = placeOf(page.search)
+    if (!place) return
+    page.search = ''
+    event.target.reset()
+    location.hash = place
+  })
 }
 
 function signIn({ message } = {}) {
   const onsubmit = event => {
     event.preventDefault()
-    localStorage.token = new FormData(event.target).get('token').trim()
+    localStorage.token = bareToken(new FormData(event.target).get('token'))
     refresh()
   }
   return h('form', { onsubmit }, h('h1', {}, 'Sign in'),

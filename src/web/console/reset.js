@@ -2,6 +2,7 @@
 
 import { callPages } from './calls.js'
 import { ask, h, table } from './elements.js'
+import { parseTime } from './input.js'
 import { page } from './page.js'
 import { between, count, localTime, some, sum } from './text.js'
 
@@ -14,7 +15,7 @@ const TARGETS = [
 ]
 
 function targetOf({ to, time, offset }) {
-  if (to === 'time') return { time_ms: new Date(time).getTime() }
+  if (to === 'time') return { time_ms: parseTime(time).getTime() }
   if (to === 'offset') return { offset }
   return { boundary: to }
 }

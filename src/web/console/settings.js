@@ -2,20 +2,9 @@
 
 import { call } from './calls.js'
 import { ask, h, table } from './elements.js'
+import { SIZE, TIME, parseAmount } from './input.js'
 import { page } from './page.js'
 import { between, some, sum } from './text.js'
-
-// The units of an amount, in the order in which they are preferred.
-const TIME = {
-  example: '12h or 7d',
-  units: { d: 864e5, h: 36e5, min: 6e4, s: 1e3, ms: 1, days: 864e5, day: 864e5, m: 6e4, w: 6048e5 },
-}
-const SIZE = {
-  example: '512MiB or 10GB',
-  units: {
-    TiB: 2 ** 40, TB: 1e12, GiB: 2 ** 30, GB: 1e9, MiB: 2 ** 20, MB: 1e6, KiB: 1024, KB: 1e3, B: 1,
-  },
-}
 
 // A response has the settings with `unset` only if they were set. `unset` describes their default.
 const SETTINGS = {
@@ -108,16 +97,10 @@ function show(value, amount) {
   return `${number / length}${unit}`
 }
 
-// Returns the number for a text like `7d`, and NaN for an invalid text.
-function parse(text, { units }) {
-  const [, number, unit] = text.match(/^(\d+(?:\.\d+)?) *([a-z]*)$/i) ?? []
-  return Math.round(number * (unit ? units[unit] : 1))
-}
-
 // Returns the rules by which a topic deletes records. Infinity stands for no limit.
 function rulesOf(config) {
   const limit = name => {
-    const number = parse(config[name] ?? SETTINGS[name].unset, SETTINGS[name].amount)
+    const number = parseAmount(config[name] ?? SETTINGS[name].unset, SETTINGS[name].amount)
     return Number.isNaN(number) ? Infinity : number
   }
   const policy = config['cleanup.policy'] ?? 'delete'
@@ -216,8 +199,9 @@ function change({ name: topic, config }, name) {
     unset && !options && `Leave the field empty for the default, ${unset}.`,
   ].filter(Boolean).join(' ')
   const valueOf = text => {
-    if (!amount || text === '' || (isLimit && text === 'unlimited')) return text
-    const number = parse(text, amount)
+    if (!amount || text === '') return text
+    if (isLimit && text.toLowerCase() === 'unlimited') return 'unlimited'
+    const number = parseAmount(text, amount)
     if (!Number.isSafeInteger(number)) throw new Error(`Invalid value “${text}”. ${hint}`)
     return `${number}`
   }

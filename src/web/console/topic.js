@@ -7,6 +7,7 @@ import {
   withCommands,
 } from './elements.js'
 import { groupLink } from './groups.js'
+import { parseTime, reportAt } from './input.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { forget, isOffset, isPosition, read } from './reading.js'
@@ -117,7 +118,8 @@ function startOf(from) {
 
 // Goes to the records that the form selects.
 function go(name, { text: contains, filter, start, offset, time, partition }) {
-  const from = { offset: offset || '0', time: time && new Date(time).toISOString() }[start] ?? start
+  const from = start === 'time' ? time && parseTime(time).toJSON()
+    : start === 'offset' ? offset || '0' : start
   // Users may search for a text like `anna@2026`, so a place needs its partition here.
   const place = contains.includes('/') && placeOf(contains)
   const hash = place || recordsAt(name, { contains, filter, partition, from })
@@ -138,7 +140,9 @@ function search(reading, partitions) {
   const starts = isListed ? STARTS : [...STARTS, [from, isPosition(from) ? 'from this page' : from]]
   const onsubmit = event => {
     event.preventDefault()
-    go(reading.topic, Object.fromEntries(new FormData(event.target)))
+    const values = Object.fromEntries(new FormData(event.target))
+    const field = event.target.elements[values.start === 'time' ? 'time' : 'text']
+    reportAt(field, () => go(reading.topic, values))
   }
   const toggleLive = () => {
     reading.isLive = !reading.isLive

@@ -35,6 +35,7 @@ async function main() {
     const token = await work(page)
     assert.deepEqual(errors, [])
 
+    await typeTimes(browser)
     for (const size of [DESKTOP, PHONE]) {
       console.log(`at a width of ${size.width} pixels:`)
       await page.setViewportSize(size)
@@ -333,6 +334,20 @@ async function fillTopic(page, topic) {
 const localTime = ms =>
   new Date(ms + ZONE.aheadMs).toISOString().replace(/\.?0*Z$/, '').replace(/(T.{5}):00$/, '$1')
 
+async function typeTimes(browser) {
+  console.log('type times in a zone with daylight saving time')
+  const page = await browser.newPage({ ignoreHTTPSErrors: true, timezoneId: 'Europe/Berlin' })
+  page.setDefaultTimeout(120_000)
+  await page.addInitScript(token => { localStorage.token = token }, TOKEN)
+  await page.goto(`${NODE}/#orders@2026-10-25 02:30`)
+  await page.getByText('This time is ambiguous').waitFor()
+  await page.goto(`${NODE}/#orders@2026-03-29 02:30`)
+  await page.getByText('This time does not exist').waitFor()
+  await page.goto(`${NODE}/#orders@2026-10-25 02:30 +0100`)
+  await page.waitForURL(/from=2026-10-25T01%3A30/)
+  await page.close()
+}
+
 async function goToRecords(page, topic, times) {
   const { button, fits, open } = partsOf(page)
   const shows = async (query, expected) => {
@@ -466,7 +481,10 @@ async function changeSettings(page, topic) {
   await enter('max.record.bytes', 'much')
   await button('Save').click()
   await refusal('Invalid value')
-  await enter('max.record.bytes', '64 KiB')
+  await enter('max.record.bytes', '64Kb')
+  await button('Save').click()
+  await refusal('ambiguous')
+  await enter('max.record.bytes', '64 ki')
   await submit('Save')
   await row('64KiB').waitFor()
 
