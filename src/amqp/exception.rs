@@ -8,6 +8,7 @@ use std::fmt::Display;
 use quipu_api::Error;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::ErrorReason;
+use quipu_protocol::types::secret;
 
 use super::codec::methods::{ChannelClose, ConnectionClose};
 use super::codec::{Malformed, Method};
@@ -46,7 +47,8 @@ pub(super) struct Exception {
 impl Code {
     /// Creates an exception with this code.
     pub(super) fn because(self, text: impl Display) -> Exception {
-        Exception { code: self, text: text.to_string(), method: (0, 0), is_transient: false }
+        let text = secret::hide(&text.to_string());
+        Exception { code: self, text, method: (0, 0), is_transient: false }
     }
 
     fn name(self) -> &'static str {

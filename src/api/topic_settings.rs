@@ -225,7 +225,8 @@ pub const SETTINGS: &[Setting] = &[
         allowed: "CreateTime or LogAppendTime",
         storage: Storage::Text {
             parse: |value| {
-                matches!(value, "CreateTime" | "LogAppendTime").then(|| value.to_owned())
+                let mut known = ["CreateTime", "LogAppendTime"].into_iter();
+                known.find(|name| name.eq_ignore_ascii_case(value)).map(str::to_owned)
             },
             default: || "CreateTime".to_owned(),
         },
@@ -291,6 +292,14 @@ impl Setting {
     /// Finds a setting by any of its spellings.
     pub fn named(name: &str) -> Option<&'static Self> {
         SETTINGS.iter().find(|row| row.name.split(['.', '_']).eq(name.split(['.', '_'])))
+    }
+
+    fn unit(&self) -> Unit {
+        match self.name.rsplit('.').next() {
+            Some("ms") => Unit::Milliseconds,
+            Some("bytes") => Unit::Bytes,
+            _ => Unit::Things,
+        }
     }
 
     /// Returns the value in the settings of a topic.
@@ -428,13 +437,20 @@ impl Settings {
     /// Validates a value, and stores it in `config` or in `texts`, as its row in `SETTINGS` says.
     /// After an error, `config` can have an invalid value, so the caller must drop these settings.
     fn set(&mut self, name: &str, value: &str) -> Result<(), Error> {
-        let refuse = |allowed| invalid(name, format!("{allowed}; found {value:?}"));
+        let refuse = |allowed: &str| invalid(name, format!("{allowed}; found {value:?}"));
         let text = match row_of(name)? {
-            Some(Setting { storage: Storage::Field { set, .. }, allowed, .. }) => {
-                return if set(&mut self.config, value) { Ok(()) } else { Err(refuse(*allowed)) };
-            }
-            Some(Setting { storage: Storage::Text { parse, .. }, allowed, .. }) => {
-                parse(value).ok_or_else(|| refuse(allowed))?
+            Some(row) => {
+                let plain = plain(value);
+                let refuse = || match row.unit().ambiguity(value) {
+                    Some(ambiguity) => refuse(&format!("{} ({ambiguity})", row.allowed)),
+                    None => refuse(row.allowed),
+                };
+                match row.storage {
+                    Storage::Field { set, .. } => {
+                        return if set(&mut self.config, &plain) { Ok(()) } else { Err(refuse()) };
+                    }
+                    Storage::Text { parse, .. } => parse(&plain).ok_or_else(refuse)?,
+                }
             }
             // A setting without a row is only stored for clients, so only its length is checked.
             None if POLICIES.contains(&name) && value.len() <= POLICY_BYTES_MAX => value.to_owned(),
@@ -514,6 +530,13 @@ fn is_unreadable_limit(name: &str, value: &str) -> bool {
 /// Returns the name under which responses show a setting.
 pub fn canonical_name(name: &str) -> &str {
     Setting::named(name).map_or(name, |row| row.name)
+}
+
+/// Returns a value without the space around it, and words in lowercase. The unit of a number keeps
+/// its case, which can decide its meaning.
+pub fn plain(value: &str) -> String {
+    let value = value.trim();
+    if value.starts_with(char::is_alphabetic) { value.to_lowercase() } else { value.to_owned() }
 }
 
 /// Returns the row of a setting, or `None` for a setting that only clients read.

@@ -2,20 +2,22 @@
 
 use std::time::Duration;
 
-use quipu_client::{Client, ClientConfig, OffsetSpec};
+use quipu_client::{Client, ClientConfig};
 use quipu_protocol::proto::v1::{
     Bucket, BucketState, CancelRestoreRequest, DescribeBucketRequest, DescribeBucketResponse,
     RestoreReport, RestoreRequest, RestoreResponse, SetBucketRequest, VerifyBucketRequest,
     VerifyBucketResponse,
 };
 use quipu_protocol::types::now_ms;
+use quipu_protocol::types::parse_duration;
 use quipu_protocol::types::text::bytes;
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::api_message::ApiMessage;
+use super::arguments::item;
 use super::confirmation::Confirmation;
-use super::offset_spec::parse_start;
+use super::offset_spec::{announce_time, parse_local_time};
 use super::output::{Output, count, time};
 use super::{ExitStatus, progress};
 
@@ -61,7 +63,7 @@ struct SetArgs {
     #[arg(
         long,
         value_name = "DURATION",
-        value_parser = humantime::parse_duration,
+        value_parser = parse_duration,
         conflicts_with = "off"
     )]
     history: Option<Duration>,
@@ -83,6 +85,7 @@ struct RestoreArgs {
     /// Restore only these topics, as names or patterns like 'orders*' [default: all topics and
     /// users]
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     topics: Vec<String>,
     /// Exclude these topics, as names or patterns
     #[arg(
@@ -91,10 +94,11 @@ struct RestoreArgs {
         value_delimiter = ',',
         conflicts_with_all = ["wait", "cancel"]
     )]
+    #[arg(value_parser = item::<String>)]
     exclude: Vec<String>,
-    /// A time in UTC like 2026-01-31T12:00:00Z, or an age like 2h [default: the latest time
-    /// available for all topics]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// A local time like '2026-01-31 12:00', one with a zone, or an age like 2h [default: the
+    /// latest time available for all topics]
+    #[arg(long, value_name = "TIME", value_parser = parse_local_time)]
     time: Option<i64>,
     /// Rename the restored topics, like 'old.*', where `*` is the original name. Renamed topics are
     /// restored without groups or a retention time
@@ -166,13 +170,6 @@ Examples:
 
 JSON: RestoreResponse of proto/quipu/v1/bucket.proto; {was_running, losses, notes} for --wait;
 {was_running} for --cancel";
-
-fn parse_time(text: &str) -> Result<i64, String> {
-    match parse_start(text) {
-        Ok(OffsetSpec::TimeMs(time_ms)) => Ok(time_ms),
-        _ => Err("use a time like 2026-01-31T12:00:00Z, or an age like 2h".to_owned()),
-    }
-}
 
 fn patient(client: &Client) -> anyhow::Result<Client> {
     let config = client.config().clone();
@@ -329,6 +326,9 @@ async fn run_restore(
     }
     if args.wait {
         return wait_for_restore(client, was_running, output).await;
+    }
+    if let Some(time_ms) = args.time {
+        announce_time(time_ms);
     }
     let request = RestoreRequest {
         url: args.url.clone().unwrap_or_default(),

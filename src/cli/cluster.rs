@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
+use super::arguments::item;
 use super::confirmation::Confirmation;
 use super::connection::with_topic_hint;
 use super::output::{Color, Format, Output, Table, optional, or_dash, time};
@@ -64,6 +65,7 @@ struct Move {
     partition: u32,
     /// The nodes that will hold a replica, the preferred leader first
     #[arg(long, value_name = "NODE,…", value_delimiter = ',', group = "what")]
+    #[arg(value_parser = item::<u64>)]
     replicas: Vec<u64>,
     /// The node that will lead the partition. It must have a replica
     #[arg(long, value_name = "NODE", group = "what")]

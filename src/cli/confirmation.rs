@@ -62,7 +62,7 @@ fn is_confirmed(action: &str) -> io::Result<bool> {
     eprint!("Type yes to {action}: ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
-    Ok(answer.trim() == "yes")
+    Ok(answer.trim().eq_ignore_ascii_case("yes"))
 }
 
 fn has_terminal() -> bool {

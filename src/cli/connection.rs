@@ -13,6 +13,10 @@ use quipu_client::{
 };
 use quipu_engine::storage::fs::os::read_whole;
 use quipu_node::config::nearest;
+use quipu_protocol::tls::bare_token;
+use quipu_protocol::types::input::{items, unquoted};
+use quipu_protocol::types::parse_duration;
+use quipu_protocol::types::secret;
 
 use self::diagnosis::diagnose;
 use super::context::{Cluster, Contexts};
@@ -82,7 +86,7 @@ pub(super) struct Args {
         global = true, hide = true,
         value_name = "DURATION",
         default_value = "30s",
-        value_parser = humantime::parse_duration
+        value_parser = parse_duration
     )]
     timeout: Duration,
     /// W3C trace context of the requests; `produce` adds it to the records as a header
@@ -146,8 +150,7 @@ impl Args {
         if self.context.is_none()
             && let Some(servers) = variable("QUIPU_SERVER")
         {
-            let servers = servers
-                .split(',')
+            let servers = items(&servers)
                 .map(parse_server)
                 .collect::<Result<Vec<_>, _>>()
                 .map_err(|error| InvalidVariable("QUIPU_SERVER", error))?;
@@ -204,7 +207,7 @@ pub(super) fn config_of_line(line: &[String], timeout: Duration) -> Option<Clien
         let option = words.next()?;
         option.strip_prefix(&with_equals).map(str::to_owned).or_else(|| words.next().cloned())
     };
-    let server = value("--server").map(|servers| servers.split(',').map(str::to_owned).collect());
+    let server = value("--server").map(|servers| items(&servers).map(str::to_owned).collect());
     let args = Args {
         server: server.unwrap_or_default(),
         context: value("--context"),
@@ -358,13 +361,14 @@ async fn with_creation_hint<T>(
 }
 
 fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+    let value = std::env::var(name).ok()?;
+    Some(unquoted(&value).to_owned()).filter(|value| !value.is_empty())
 }
 
 /// Reads the certificate authorities in a file, or those of the operating system.
 fn read_authorities(ca: &str) -> Result<Tls, InvalidAuthorities> {
     let invalid = |error: String| InvalidAuthorities(ca.to_owned(), error);
-    if ca == SYSTEM_AUTHORITIES {
+    if ca.eq_ignore_ascii_case(SYSTEM_AUTHORITIES) {
         return Tls::with_system_authorities().map_err(|error| invalid(error.to_string()));
     }
     let pem = read_whole(Path::new(ca)).map_err(|error| invalid(error.to_string()))?;
@@ -374,8 +378,9 @@ fn read_authorities(ca: &str) -> Result<Tls, InvalidAuthorities> {
 /// Adds the client certificate in two files to the TLS configuration of a client.
 fn add_certificate(tls: Tls, certificate: &str, key: &str) -> Result<Tls, InvalidAuthorities> {
     let read = |path: &str| {
-        read_whole(Path::new(path))
-            .map_err(|error| InvalidAuthorities(path.to_owned(), error.to_string()))
+        read_whole(Path::new(path)).map_err(|error| {
+            InvalidAuthorities(secret::file_name(Path::new(path)), error.to_string())
+        })
     };
     let added = tls.with_client_certificate(&read(certificate)?, &read(key)?);
     added.map_err(|error| InvalidAuthorities(certificate.to_owned(), error.to_string()))
@@ -388,7 +393,9 @@ pub(super) struct InvalidAuthorities(String, String);
 
 /// Reads the file with a token. QUIPU_TOKEN can also be the token itself.
 pub(super) fn read_token(text: &str) -> Result<Token, UnreadableToken> {
-    if text.starts_with(TOKEN_PREFIX) || text.starts_with(JWT_PREFIX) {
+    let path = Path::new(text);
+    let bare = bare_token(text);
+    if (bare.starts_with(TOKEN_PREFIX) || bare.starts_with(JWT_PREFIX)) && !path.exists() {
         if variable("QUIPU_TOKEN").as_deref() != Some(text) {
             let text =
                 "give the file with it: all users of a machine can see the arguments of a command";
@@ -396,7 +403,8 @@ pub(super) fn read_token(text: &str) -> Result<Token, UnreadableToken> {
         }
         return Token::parse(text).map_err(|error| UnreadableToken(error.to_string()));
     }
-    Token::read(text).map_err(|error| UnreadableToken(format!("{text}: {error}")))
+    Token::read(path)
+        .map_err(|error| UnreadableToken(format!("{}: {error}", secret::file_name(path))))
 }
 
 /// The token in --token, QUIPU_TOKEN or a context cannot be used. The message does not contain it.
@@ -411,6 +419,7 @@ pub(super) struct InvalidVariable(&'static str, String);
 
 /// Checks the address of a server.
 pub(super) fn parse_server(text: &str) -> Result<String, String> {
+    let text = text.trim();
     match check_address(text) {
         Ok(()) => Ok(text.to_owned()),
         Err(error) => Err(error.to_string()),

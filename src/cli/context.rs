@@ -7,9 +7,10 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use quipu_engine::storage::fs::Fs as _;
 use quipu_engine::storage::fs::os::{OsFs, read_whole, replace};
+use quipu_protocol::types::input::read_text;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -108,14 +109,19 @@ impl Contexts {
     /// If the file cannot be read or is invalid.
     pub(super) fn load() -> anyhow::Result<Self> {
         let Some(path) = path(|name| std::env::var_os(name)) else { return Ok(Self::default()) };
-        let bytes = match read_whole(&path) {
-            Ok(bytes) => bytes,
+        let text = match read_text(&path) {
+            Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => {
                 return Err(error).with_context(|| format!("cannot read {}", path.display()));
             }
         };
-        toml::from_slice(&bytes).with_context(|| format!("invalid file {}", path.display()))
+        // The library's own text quotes the line, in which a user may have put a token.
+        toml::from_str(&text).map_err(|error| {
+            let before = &text[..error.span().unwrap_or_default().start];
+            let line = before.matches('\n').count() + 1;
+            anyhow!("invalid file {}, line {line}: {}", path.display(), error.message())
+        })
     }
 
     /// Returns the cluster of a context.
@@ -147,9 +153,11 @@ impl Contexts {
             Some(path) => format!("{key} = {}\n", json!(path)),
             None => String::new(),
         };
-        let selected = self.selected.iter().map(|name| format!("selected = \"{name}\"\n"));
+        let selected = self.selected.iter().map(|name| format!("selected = {}\n", json!(name)));
         let contexts = self.contexts.iter().map(|(name, Cluster { servers, ca, token })| {
             let files = line("ca", ca) + &line("token", token);
+            // A name from an editor can need quotes.
+            let name = parse_name(name).unwrap_or_else(|_| json!(name).to_string());
             format!("\n[contexts.{name}]\nservers = {}\n{files}", list(servers))
         });
         selected.chain(contexts).collect()
@@ -263,6 +271,7 @@ mod tests {
             contexts: BTreeMap::from([
                 ("prod".into(), cluster(&["a:1", "b:2"], Some("/x/ca.crt"))),
                 ("test-1".into(), cluster(&["c:3"], None)),
+                ("eu.west 1".into(), cluster(&["d:4"], None)),
             ]),
         };
         let read: Contexts = toml::from_str(&contexts.to_toml()).unwrap();

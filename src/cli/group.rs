@@ -14,6 +14,8 @@ use quipu_protocol::proto::v1::{
     OffsetReset, SubscribeRequest, TopicPartitions,
 };
 use quipu_protocol::skips;
+use quipu_protocol::types::input::items;
+use quipu_protocol::types::parse_duration;
 use serde_json::json;
 
 use super::confirmation::Confirmation;
@@ -68,10 +70,10 @@ struct Create {
     filter: Option<String>,
     /// Time without a heartbeat after which a member loses its partitions
     #[arg(long, value_name = "DURATION", default_value = "30s",
-        value_parser = humantime::parse_duration)]
+        value_parser = parse_duration)]
     session_timeout: Duration,
     /// Delete the group after this time without a member [default: never]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     idle_expiry: Option<Duration>,
     /// Validate the request without applying it
     #[arg(long)]
@@ -439,8 +441,7 @@ pub(super) fn milliseconds(duration: Duration) -> u64 {
 /// Parses `TOPIC` or `TOPIC:P,P`.
 fn parse_partitions(text: &str) -> Result<TopicPartitions, String> {
     let (topic, partitions) = text.split_once(':').unwrap_or((text, ""));
-    let partitions: Result<Vec<u32>, _> =
-        partitions.split(',').filter(|number| !number.is_empty()).map(str::parse).collect();
+    let partitions: Result<Vec<u32>, _> = items(partitions).map(str::parse).collect();
     match partitions {
         Ok(partitions) if !topic.is_empty() => {
             Ok(TopicPartitions { topic: topic.to_owned(), partitions })

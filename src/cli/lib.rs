@@ -15,14 +15,16 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ErrorKind};
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quipu_client::{self as client, Client};
 use quipu_engine::storage::Error;
 use quipu_node::config as server_config;
 use quipu_node::server::ServeError;
+use quipu_protocol::types::secret;
 
 mod api_message;
+mod arguments;
 mod backup;
 mod bench;
 mod cluster;
@@ -165,7 +167,7 @@ fn after_help() -> String {
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
     completions::complete_for_shell();
-    let cli = Cli::try_parse().unwrap_or_else(|error| exit_with_usage(error));
+    let cli = arguments::parse();
     let mut output = Output::new(cli.format());
     let done = cli.run(&mut output).and_then(|verdict| output.flush().map(|()| verdict));
     match done {
@@ -179,24 +181,6 @@ pub fn main() -> ExitCode {
             ExitCode::from(exit_code(&error))
         }
     }
-}
-
-/// Prints why the arguments are invalid, or the requested help, and exits.
-fn exit_with_usage(mut error: clap::Error) -> ! {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let hint = if error.use_stderr() { other_tools::hint(&args) } else { None };
-    if hint.is_some() {
-        // These tips only compare spellings, and would contradict the hint.
-        error.remove(ContextKind::Suggested);
-        error.remove(ContextKind::SuggestedArg);
-        error.remove(ContextKind::SuggestedSubcommand);
-    }
-    // Without standard error, nothing can be reported.
-    let _ = error.print();
-    if let Some(command) = hint {
-        let _ = writeln!(io::stderr(), "\nhint: {command}");
-    }
-    std::process::exit(error.exit_code())
 }
 
 impl Cli {
@@ -301,7 +285,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 /// Returns the lines that report an error: the error, its causes and a hint.
 fn report(error: &anyhow::Error) -> String {
     let advice = advice(error).map_or(String::new(), |advice| format!("\nhint: {advice}"));
-    format!("error: {}{advice}", message(error))
+    secret::hide(&format!("error: {}{advice}", message(error)))
 }
 
 /// Returns the error and its causes, except causes that its text contains already.

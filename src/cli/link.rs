@@ -10,11 +10,14 @@ use quipu_protocol::proto::v1::{
     AlterLinkRequest, CreateLinkRequest, DescribeLinkResponse, Link, MirrorState,
     MirroredPartition, OriginAccess,
 };
-use quipu_protocol::types::Unit;
+use quipu_protocol::tls::pem;
+use quipu_protocol::types::parse_size;
 use serde::Serialize;
 
 use super::api_message::ApiMessage;
+use super::arguments::item;
 use super::confirmation::Confirmation;
+use super::connection::parse_server;
 use super::output::{Format, Output, Table, count, duration};
 use super::{completions, connection};
 
@@ -67,20 +70,23 @@ struct Create {
     name: String,
     /// Nodes of the other cluster, and of its standby if it has one
     #[arg(long, value_name = "HOST:PORT", required = true, value_delimiter = ',')]
+    #[arg(value_parser = parse_server)]
     from: Vec<String>,
     #[command(flatten)]
     access: Access,
     /// Topics to copy, as names or patterns like 'orders*'
     #[arg(long, value_name = "TOPIC", required = true, value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     topics: Vec<String>,
     /// Topics to exclude
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     exclude: Vec<String>,
     /// Rename the mirrors: 'east.*' turns orders into east.orders.
     #[arg(long, value_name = "NAME")]
     rename: Option<String>,
     /// Maximum data per second for the whole cluster, like 20MiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<u64>,
     /// Check the request and show what it would copy
     #[arg(long)]
@@ -102,9 +108,10 @@ struct Access {
 impl Access {
     fn read(&self) -> anyhow::Result<Option<OriginAccess>> {
         let (Some(ca), Some(token)) = (&self.from_ca, &self.from_token) else { return Ok(None) };
-        let pem = read_whole(ca).with_context(|| format!("cannot read {}", ca.display()))?;
+        let unreadable = || format!("cannot read {}", ca.display());
+        let ca = pem::text(&read_whole(ca).with_context(unreadable)?).with_context(unreadable)?;
         let token = connection::read_token(token)?.reveal().to_owned();
-        Ok(Some(OriginAccess { ca: String::from_utf8_lossy(&pem).into_owned(), token }))
+        Ok(Some(OriginAccess { ca, token }))
     }
 }
 
@@ -113,18 +120,22 @@ impl Access {
 struct Selection {
     /// New addresses of the other cluster
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(value_parser = parse_server)]
     from: Vec<String>,
     /// New list of topics to copy
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     topics: Vec<String>,
     /// Further topics to exclude, by their names in the other cluster
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     exclude: Vec<String>,
     /// Remove these names or patterns from the list of excluded topics
     #[arg(long, value_name = "TOPIC", value_delimiter = ',', conflicts_with = "exclude")]
+    #[arg(value_parser = item::<String>)]
     no_exclude: Vec<String>,
     /// New maximum data per second, like 20MiB; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<u64>,
     /// Stop copying until --resume
     #[arg(long)]
@@ -169,10 +180,6 @@ JSON:
   alter      Link
   delete     DeleteLinkResponse
 Capitalized names are API messages: see proto/quipu/v1/link.proto.";
-
-fn parse_rate(text: &str) -> Result<u64, &'static str> {
-    Unit::Bytes.parse(text).ok_or("expected a size like 20MiB")
-}
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     match &args.command {

@@ -1,24 +1,39 @@
 //! Parses positions in a topic: `earliest`, `latest`, offsets and times.
 
 use quipu_client::{GroupStart, OffsetSpec};
-use quipu_protocol::types::parse_time;
+use quipu_protocol::types::{DefaultZone, TimeError, local_time, parse_time, text};
 
-const EXPECTED: &str = "use earliest, latest, an offset (42), an age (2h), a date (2026-12-01, in \
-                        UTC) or a time (2026-12-01T10:00:00+01:00)";
+const EXPECTED: &str = "use earliest, latest, an offset (42), now, an age (2h), a local date or \
+                        time (2026-12-01 10:00) or a time with a zone (2026-12-01T10:00:00+01:00)";
 
 /// Parses `earliest`, `latest`, an offset or a time. A time may begin with `@`, and an age with
 /// `-`.
 pub(super) fn parse_start(text: &str) -> Result<OffsetSpec, String> {
-    let start = match text {
-        "earliest" => Some(OffsetSpec::Earliest),
-        "latest" => Some(OffsetSpec::Latest),
-        _ => {
-            let time =
-                || parse_time(text.strip_prefix('@').unwrap_or(text)).map(OffsetSpec::TimeMs);
-            text.parse().ok().map(OffsetSpec::Offset).or_else(time)
-        }
-    };
-    start.ok_or_else(|| EXPECTED.to_owned())
+    parse_start_or(text, "")
+}
+
+/// Like [`parse_start`]. `other` describes a further form, for the error.
+pub(super) fn parse_start_or(text: &str, other: &str) -> Result<OffsetSpec, String> {
+    let text = text.trim();
+    if text.eq_ignore_ascii_case("earliest") {
+        return Ok(OffsetSpec::Earliest);
+    }
+    if text.eq_ignore_ascii_case("latest") {
+        return Ok(OffsetSpec::Latest);
+    }
+    if let Ok(offset) = text.parse() {
+        return Ok(OffsetSpec::Offset(offset));
+    }
+    match parse_local_time(text) {
+        Ok(time_ms) => Ok(OffsetSpec::TimeMs(time_ms)),
+        Err(TimeError::Invalid) => Err(format!("{EXPECTED}{other}")),
+        Err(cause) => Err(cause.to_string()),
+    }
+}
+
+/// Parses a time, which is local unless it names a zone, into milliseconds since 1970.
+pub(super) fn parse_local_time(text: &str) -> Result<i64, TimeError> {
+    parse_time(text.strip_prefix('@').unwrap_or(text), DefaultZone::Local)
 }
 
 /// Parses what [`parse_start`] does, or `group:NAME`.
@@ -26,8 +41,12 @@ pub(super) fn parse_group_start(text: &str) -> Result<GroupStart, String> {
     if let Some(group) = text.strip_prefix("group:").filter(|name| !name.is_empty()) {
         return Ok(GroupStart::Group(group.to_owned()));
     }
-    let start = parse_start(text).map(GroupStart::At);
-    start.map_err(|error| format!("{error}, or the position of another group (group:NAME)"))
+    parse_start_or(text, ", or the position of another group (group:NAME)").map(GroupStart::At)
+}
+
+/// Prints how a command has understood a time, before it changes anything.
+pub(super) fn announce_time(time_ms: i64) {
+    eprintln!("the time is {} (in UTC, {})", local_time(time_ms), text::time(time_ms));
 }
 
 /// The option that allows start times in the future.
@@ -47,8 +66,11 @@ impl Consent {
         }
     }
 
-    /// Returns the start of a group that is sent to the server.
+    /// Returns the start of a group that is sent to the server. Prints it if it is a time.
     pub(super) fn apply_to_group(self, start: GroupStart) -> GroupStart {
+        if let GroupStart::At(OffsetSpec::TimeMs(time_ms)) = start {
+            announce_time(time_ms);
+        }
         match start {
             GroupStart::At(offset) => GroupStart::At(self.apply(offset)),
             start @ GroupStart::Group(_) => start,
@@ -82,12 +104,13 @@ mod tests {
             ("@2026-12-01T09:00:00Z", NINE),
             ("2026-12-01T10:00:00+01:00", NINE),
             ("2026-11-30T23:30:00.250-09:30", NINE + 250),
-            ("2026-12-01 09:00:00", NINE),
-            ("2026-12-01", NINE - 9 * 3_600_000),
+            ("2026-12-01 10:00 +0100", NINE),
+            ("2026-12-01 09:00 UTC", NINE),
+            ("2026-12-01t09:00z", NINE),
         ] {
             assert_eq!(parse_start(text), Ok(OffsetSpec::TimeMs(time_ms)), "{text}");
         }
-        for text in ["2026-13-01", "2026-12-01T10:00:00+24:00", "2026-12-01T10:00:00Z+01:00"] {
+        for text in ["2026-13-01", "2026-12-01T10:00:00+26:00", "2026-12-01T10:00:00Z+01:00"] {
             assert!(parse_start(text).is_err(), "{text}");
         }
     }

@@ -36,11 +36,11 @@ pub(super) enum Printing {
 impl Printing {
     /// Parses the argument of `-o`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        match text {
+        match text.to_ascii_lowercase().as_str() {
             "table" => Ok(Self::Format(Format::Table)),
             "json" => Ok(Self::Format(Format::Json)),
             "raw" => Ok(Self::Raw),
-            template if template.contains('%') => Ok(Self::Template(template.to_owned())),
+            _ if text.contains('%') => Ok(Self::Template(text.to_owned())),
             _ => Err("use table or json; `consume` also has raw and templates".to_owned()),
         }
     }

@@ -14,6 +14,7 @@ use quipu_client::{Client, ErrorReason, GroupStart};
 use quipu_protocol::proto::v1::{
     AlterGroupRequest, CreateGroupRequest, Group, GroupMode, MaxLength, OwnTopic,
 };
+use quipu_protocol::types::parse_duration;
 use serde_json::json;
 
 use self::settings::{QueueSettings, new_secret};
@@ -313,8 +314,8 @@ impl Alter {
     }
 }
 
-fn parse_timeout(text: &str) -> Result<Duration, humantime::DurationError> {
-    if text == "off" { Ok(Duration::ZERO) } else { humantime::parse_duration(text) }
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    if text.eq_ignore_ascii_case("off") { Ok(Duration::ZERO) } else { parse_duration(text) }
 }
 
 /// Describes the waiting records that stricter limits can drop.

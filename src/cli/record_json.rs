@@ -2,13 +2,18 @@
 //! read them.
 //!
 //! Text is a string. Bytes that are not UTF-8 are `{"hex": "ff00"}`. A value of null is a
-//! tombstone.
+//! tombstone. In an input, any other JSON as a key or value stands for its own text.
 
 use bytes::Bytes;
 use quipu_client::Record;
-use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, from_hex, split_schema_id};
+use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, split_schema_id};
 use quipu_protocol::types::text::time;
+use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+const ONE_OBJECT: &str = "each line must be one whole JSON object; `jq -c .` joins the lines of \
+                          an object, and `jq -c '.[]'` splits an array";
 
 /// Returns the line of a record.
 pub(super) fn line(record: &Record) -> RecordLine<'_> {
@@ -69,7 +74,15 @@ impl InputLine {
     /// # Errors
     /// The position and the reason, for the user.
     pub(super) fn parse(line: &[u8]) -> Result<Self, serde_json::Error> {
-        let mut parsed: Self = serde_json::from_slice(line)?;
+        if !line.trim_ascii_start().starts_with(b"{") {
+            return Err(serde_json::Error::custom(ONE_OBJECT));
+        }
+        let parsed = serde_json::from_slice::<Self>(line).or_else(|error| match quote_json(line) {
+            Some(quoted) => serde_json::from_slice(&quoted),
+            None if error.is_eof() => Err(serde_json::Error::custom(ONE_OBJECT)),
+            None => Err(error),
+        });
+        let mut parsed = parsed?;
         if let Some(id) = parsed.schema_id {
             let Some(value) = &parsed.value else {
                 return Err(serde::de::Error::custom("a `schema_id` needs a value"));
@@ -80,26 +93,49 @@ impl InputLine {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "use a string, or {\"hex\": \"ff00\"} for bytes that are not UTF-8")]
-enum TextOrHex {
-    Text(String),
-    Hex { hex: String },
-}
-
-impl TextOrHex {
-    fn into_bytes<E: serde::de::Error>(self) -> Result<Bytes, E> {
-        match self {
-            Self::Text(text) => Ok(text.into()),
-            Self::Hex { hex } => from_hex(&hex)
-                .ok_or_else(|| E::custom(format!("invalid hex `{hex}`: use pairs of 0-9 a-f"))),
-        }
+fn optional_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::Null => Ok(None),
+        Value::String(text) => Ok(Some(text.into())),
+        other => match hex_in(&other).map(hex::decode) {
+            Some(Ok(bytes)) => Ok(Some(bytes.into())),
+            Some(Err(_)) => Err(D::Error::custom("invalid hex: use pairs of 0-9 a-f")),
+            None => Err(D::Error::custom(r#"use a string, or {"hex": "ff00"} for other bytes"#)),
+        },
     }
 }
 
-fn optional_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
-    let value = Option::<TextOrHex>::deserialize(deserializer)?;
-    value.map(TextOrHex::into_bytes).transpose()
+/// Returns the digits in `{"hex": "ff00"}`, and `None` for any other JSON.
+fn hex_in(value: &Value) -> Option<&str> {
+    value.as_object().filter(|fields| fields.len() == 1)?.get("hex")?.as_str()
+}
+
+/// Rewrites a line so that JSON in its key and value becomes a string with exactly that text.
+/// Parsing and printing the JSON would round its numbers. Returns `None` if the line is not JSON.
+fn quote_json(line: &[u8]) -> Option<Vec<u8>> {
+    serde_json::from_slice::<IgnoredAny>(line).ok()?;
+    // Splits off the JSON that follows one of `{`, `:` and `,`.
+    let next = |rest| {
+        let rest = <[u8]>::trim_ascii_start(rest).get(1..)?.trim_ascii_start();
+        let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<IgnoredAny>();
+        values.next()?.ok()?;
+        Some(rest.split_at(values.byte_offset()))
+    };
+    let mut fields = Vec::new();
+    let mut rest = line;
+    while let Some((name, after_name)) = next(rest) {
+        let (text, after) = next(after_name)?;
+        let is_bytes = serde_json::from_slice::<Value>(text)
+            .is_ok_and(|value| value.is_null() || value.is_string() || hex_in(&value).is_some());
+        let text = if matches!(name, br#""key""# | br#""value""#) && !is_bytes {
+            serde_json::to_vec(std::str::from_utf8(text).ok()?).ok()?
+        } else {
+            text.to_vec()
+        };
+        fields.push([name, b":", &text].concat());
+        rest = after;
+    }
+    Some([&b"{"[..], &fields.join(&b','), b"}"].concat())
 }
 
 #[cfg(test)]
@@ -156,7 +192,8 @@ mod tests {
         let error = |line: &str| InputLine::parse(line.as_bytes()).unwrap_err().to_string();
         assert!(error(r#"{"key":"k"}"#).contains("missing field `value`"));
         assert!(error(r#"{"vaule":"v"}"#).contains("unknown field `vaule`"));
-        assert!(error(r#"{"value":{"a":1}}"#).contains("use a string, or"));
+        assert!(error(r#"{"value":{"a":1},"vaule":2}"#).contains("unknown field `vaule`"));
+        assert!(error("{").contains("one whole JSON object"));
         assert!(error(r#"{"value":{"hex":"f"}}"#).contains("use pairs of 0-9 a-f"));
         assert!(error(r#"{"value":{"hex":"+f"}}"#).contains("use pairs of 0-9 a-f"));
         assert!(InputLine::parse(br#"{"value":null}"#).unwrap().value.is_none());

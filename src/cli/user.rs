@@ -8,12 +8,14 @@ use quipu_protocol::proto::v1::{
     Permission, Quota, RouteAction, User,
 };
 use quipu_protocol::tls::token_id;
+use quipu_protocol::types::parse_duration;
+use quipu_protocol::types::parse_size;
 use quipu_protocol::types::{Unit, unix_ms};
 use serde::Serialize;
 use serde_json::json;
 
 use super::api_message::ApiMessage;
-use super::cluster::rebalance::parse_rate;
+use super::arguments::item;
 use super::confirmation::Confirmation;
 use super::output::{Format, Output, Table, count, time};
 use super::{completions, connection};
@@ -55,6 +57,7 @@ enum Subcommand {
         permissions: Permissions,
         /// Ids of tokens, which `quipu user list` shows
         #[arg(long = "token-id", value_name = "ID", value_delimiter = ',')]
+        #[arg(value_parser = item::<String>)]
         tokens: Vec<String>,
         #[command(flatten)]
         routes: RouteArgs,
@@ -114,24 +117,31 @@ impl RouteArgs {
 struct Permissions {
     /// Read these topics, as names or patterns like 'orders*'
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     read: Vec<String>,
     /// Send records to these topics
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     write: Vec<String>,
     /// Create, change and delete these topics
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     manage: Vec<String>,
     /// Use these consumer groups and queues; their topics need --read
     #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    #[arg(value_parser = item::<String>)]
     group: Vec<String>,
     /// Only describe these topics and groups
     #[arg(long, value_name = "NAME", value_delimiter = ',', hide_short_help = true)]
+    #[arg(value_parser = item::<String>)]
     describe: Vec<String>,
     /// Only create these topics
     #[arg(long, value_name = "TOPIC", value_delimiter = ',', hide_short_help = true)]
+    #[arg(value_parser = item::<String>)]
     create: Vec<String>,
     /// Use these Kafka transactional ids; --write already covers ids named after its topics
     #[arg(long, value_name = "ID", value_delimiter = ',', hide_short_help = true)]
+    #[arg(value_parser = item::<String>)]
     transactional_id: Vec<String>,
     /// See all topics, groups, users and links in lists and metrics, but no records
     #[arg(long)]
@@ -149,10 +159,10 @@ struct Permissions {
 #[group(required = true, multiple = true)]
 struct Limits {
     /// Bytes per second that the user may write, like 10MiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     write_rate: Option<u64>,
     /// Bytes per second that the user may read
-    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     read_rate: Option<u64>,
     /// Number of connections
     #[arg(long, value_name = "COUNT")]
@@ -167,14 +177,14 @@ struct Limits {
     #[arg(long, value_name = "COUNT")]
     groups: Option<u32>,
     /// Size at which the topics that the user may manage reject writes, like 100GiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     stored_bytes: Option<u64>,
 }
 
 #[derive(Debug, clap::Args)]
 struct TokenArgs {
     /// Token lifetime, like 90d [default: never expires]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     expires: Option<Duration>,
     /// Register the token in this file instead of printing a new one, for use in a second cluster
     #[arg(long, value_name = "FILE")]

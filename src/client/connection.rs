@@ -23,6 +23,7 @@ use quipu_protocol::proto::limits::{ACCEPTED_BYTES_HEADER, READ_STANDBY_HEADER};
 use quipu_protocol::proto::stream::{self, BytesList, DecodeMessage, EncodeMessage};
 use quipu_protocol::proto::v1::{ErrorReason, GetTopologyRequest, GetTopologyResponse};
 use quipu_protocol::tls::KeepaliveConnector;
+use quipu_protocol::types::secret;
 use quipu_protocol::types::{TRACEPARENT, TraceContext};
 use tokio::sync::watch;
 use tokio_stream::{Stream, StreamExt as _};
@@ -274,6 +275,7 @@ impl Nodes {
             tls: config.tls.clone(),
         };
         for server in &config.servers {
+            let server = server.trim();
             let address = state.add(server, &connector).ok_or_else(|| bad_address(server))?;
             state.node_mut(&address).first = FirstConnection::Made;
         }
@@ -702,7 +704,7 @@ pub fn check_address(address: &str) -> Result<(), Error> {
 /// Returns the URI of a server, or `None` if the address is not `HOST:PORT`.
 fn uri(address: &str) -> Option<Uri> {
     let (host, port) = address.rsplit_once(':')?;
-    if host.is_empty() || host.contains('/') || port.parse::<u16>().is_err() {
+    if host.is_empty() || host.contains(['/', '@']) || port.parse::<u16>().is_err() {
         return None;
     }
     format!("http://{address}").parse().ok()
@@ -711,6 +713,9 @@ fn uri(address: &str) -> Option<Uri> {
 fn bad_address(address: &str) -> Error {
     let message = match address.split_once("://") {
         _ if address.is_empty() => "no server address: use HOST:PORT".to_owned(),
+        _ if address.contains('@') => {
+            "invalid server address: use HOST:PORT, without a user or a password".to_owned()
+        }
         Some((scheme, rest)) => {
             let rest = rest.trim_end_matches('/');
             format!("invalid server address `{address}`: leave out `{scheme}://`: `{rest}`")
@@ -720,7 +725,8 @@ fn bad_address(address: &str) -> Error {
         }
         None => format!("invalid server address `{address}`: use HOST:PORT, like localhost:7401"),
     };
-    ErrorDetail::local(Code::InvalidArgument, ErrorReason::Unspecified, message).into()
+    ErrorDetail::local(Code::InvalidArgument, ErrorReason::Unspecified, secret::hide(&message))
+        .into()
 }
 
 #[cfg(test)]

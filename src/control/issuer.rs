@@ -12,6 +12,8 @@ use quipu_api::outbound::endpoint::Endpoint;
 use quipu_api::outbound::http_client::Connector;
 use quipu_api::tasks::{Failures, Task};
 use quipu_engine::wait;
+use quipu_protocol::tls::bare_token;
+use quipu_protocol::types::input::decode;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -97,14 +99,14 @@ async fn load(issuer: &Issuer, path: &Path) -> Value {
 async fn fetch(issuer: &Issuer, connector: &Connector) -> Result<Value, String> {
     let bearer = match &issuer.config.token_file {
         // Kubernetes renews this file, so each fetch reads it.
-        Some(path) => Some(
-            tokio::fs::read_to_string(path)
-                .await
-                .map_err(|error| format!("cannot read oidc.token_file: {error}"))?,
-        ),
+        Some(path) => {
+            let unreadable = |error| format!("cannot read oidc.token_file: {error}");
+            let file = tokio::fs::read(path).await.map_err(unreadable)?;
+            Some(decode(&file).map_err(|error| unreadable(error.into()))?.into_owned())
+        }
         None => None,
     };
-    let bearer = bearer.as_deref().map(str::trim);
+    let bearer = bearer.as_deref().map(bare_token);
     let url = match &issuer.config.keys_url {
         Some(url) => url.clone(),
         None => {
@@ -135,7 +137,8 @@ async fn get(connector: &Connector, url: &str, bearer: Option<&str>) -> Result<V
     if !response.status().is_success() {
         return Err(format!("{url} answers with {}", response.status()));
     }
-    serde_json::from_slice(response.body()).map_err(|error| format!("{url} sends no JSON: {error}"))
+    let text = decode(response.body()).map_err(|error| format!("{url} sends no JSON: {error}"))?;
+    serde_json::from_str(&text).map_err(|error| format!("{url} sends no JSON: {error}"))
 }
 
 /// Parses a URL from which a node may take keys. Without TLS, anyone on the way could add a key and

@@ -22,7 +22,7 @@ use quipu_protocol::proto::v1::{
     ConsumeAssign, ListOffsetsRequest, LogBoundary, OffsetSpec, PartitionOffset, PartitionStart,
     Position, ProduceRequest, ProduceResponse,
 };
-use quipu_protocol::types::parse_time;
+use quipu_protocol::types::{DefaultZone, TimeError, parse_time};
 use serde::Serialize;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -187,10 +187,10 @@ impl Start {
         if newest.is_some() {
             return Err(Error::field("last", "left out, because there is `from`"));
         }
-        if from == "earliest" {
+        if from.eq_ignore_ascii_case("earliest") {
             return Ok(Self::At(Spec::Boundary(LogBoundary::Earliest.into())));
         }
-        if from == "latest" {
+        if from.eq_ignore_ascii_case("latest") {
             return Ok(Self::At(Spec::Boundary(LogBoundary::Latest.into())));
         }
         if let Ok(position) = from.parse::<Position>() {
@@ -199,12 +199,13 @@ impl Start {
         if let Ok(offset) = from.parse::<u64>() {
             return Ok(Self::At(Spec::Offset(offset)));
         }
-        if let Some(time_ms) = parse_time(from) {
-            return Ok(Self::At(Spec::TimeMs(time_ms)));
-        }
         let expected = "earliest, latest, an offset (42), an age (15m), a time \
-                        (2026-12-01T10:00:00Z) or a position (0:42,1:7)";
-        Err(Error::field("from", expected))
+                        (2026-12-01T10:00:00Z; write + as %2B) or a position (0:42,1:7)";
+        match parse_time(from, DefaultZone::Utc) {
+            Ok(time_ms) => Ok(Self::At(Spec::TimeMs(time_ms))),
+            Err(TimeError::Invalid) => Err(Error::field("from", expected)),
+            Err(cause) => Err(Error::field("from", format!("one time: {cause}"))),
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use std::fs::Permissions;
 use std::future::{poll_fn, ready};
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt as _;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -32,7 +33,8 @@ use object_store::{
     RetryConfig, UpdateVersion,
 };
 use quipu_engine::partition::archive::{Names, ObjectName};
-use quipu_protocol::types::Id;
+use quipu_protocol::types::input::unquoted;
+use quipu_protocol::types::{Id, secret};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::{block_in_place, spawn_blocking};
@@ -125,30 +127,41 @@ impl Store {
             // DURABILITY: the signature covers a SHA-256 of the content, so the store refuses an
             // upload that was damaged on its way. Buckets with Object Lock also need it as a
             // header.
-            ("s3", _) => AmazonS3Builder::from_env()
-                .with_unsigned_payload(false)
-                .with_checksum_algorithm(Checksum::SHA256)
-                .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), no_limit)
-                .with_url(root)
-                .with_retry(retry)
-                .build()
-                .map(|store| Box::new(store) as _),
-            ("gs", _) => GoogleCloudStorageBuilder::from_env()
-                .with_config(GoogleConfigKey::Client(ClientConfigKey::Timeout), no_limit)
-                .with_url(root)
-                .with_retry(retry)
-                .build()
-                .map(|store| Box::new(store) as _),
-            ("az", _) => MicrosoftAzureBuilder::from_env()
-                .with_config(AzureConfigKey::Client(ClientConfigKey::Timeout), no_limit)
-                .with_url(root)
-                .with_retry(retry)
-                .build()
-                .map(|store| Box::new(store) as _),
+            ("s3", _) => {
+                with_unquoted(AmazonS3Builder::from_env(), "AWS_", AmazonS3Builder::with_config)
+                    .with_unsigned_payload(false)
+                    .with_checksum_algorithm(Checksum::SHA256)
+                    .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), no_limit)
+                    .with_url(root)
+                    .with_retry(retry)
+                    .build()
+                    .map(|store| Box::new(store) as _)
+            }
+            ("gs", _) => with_unquoted(
+                GoogleCloudStorageBuilder::from_env(),
+                "GOOGLE_",
+                GoogleCloudStorageBuilder::with_config,
+            )
+            .with_config(GoogleConfigKey::Client(ClientConfigKey::Timeout), no_limit)
+            .with_url(root)
+            .with_retry(retry)
+            .build()
+            .map(|store| Box::new(store) as _),
+            ("az", _) => with_unquoted(
+                MicrosoftAzureBuilder::from_env(),
+                "AZURE_",
+                MicrosoftAzureBuilder::with_config,
+            )
+            .with_config(AzureConfigKey::Client(ClientConfigKey::Timeout), no_limit)
+            .with_url(root)
+            .with_retry(retry)
+            .build()
+            .map(|store| Box::new(store) as _),
             _ => return Err(URL_FORMS.to_owned()),
         };
         let prefix = Path::parse(prefix).map_err(|error| error.to_string())?;
-        let objects = PrefixStore::new(objects.map_err(|error| error.to_string())?, prefix);
+        let objects =
+            PrefixStore::new(objects.map_err(|error| secret::hide(&error.to_string()))?, prefix);
         Ok(Self {
             url: url.into(),
             objects: Arc::new(OnceCell::from(Arc::new(objects) as Arc<dyn ObjectStore>)),
@@ -505,6 +518,21 @@ pub fn parse_object_path(path: &str) -> Option<(Id, ObjectName)> {
     Some((Uuid::try_parse(directory).ok()?.into(), ObjectName::parse(name)?))
 }
 
+/// Sets the variables with a prefix again, without the quotes and line ends that
+/// `docker run --env-file` keeps, and that would become part of the credentials.
+fn with_unquoted<B, K: FromStr>(mut builder: B, prefix: &str, set: fn(B, K, String) -> B) -> B {
+    for (name, value) in std::env::vars_os() {
+        if let (Some(name), Some(value)) = (name.to_str(), value.to_str())
+            && name.starts_with(prefix)
+            && unquoted(value) != value
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+        {
+            builder = set(builder, key, unquoted(value).to_owned());
+        }
+    }
+    builder
+}
+
 pub fn damaged(path: &str, reason: impl Into<String>) -> BucketError {
     BucketError::Damaged { path: path.to_owned(), reason: reason.into() }
 }
@@ -542,7 +570,7 @@ fn unavailable(error: &object_store::Error) -> BucketError {
 fn cause_of(error: &object_store::Error) -> String {
     let causes =
         std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-    let cause = causes.last().expect("the error itself is the first").to_string();
+    let cause = secret::hide(&causes.last().expect("the error itself is the first").to_string());
     // S3 sends its error as XML, with an id of the request.
     if let Some((_, rest)) = cause.split_once("<Message>")
         && let Some((message, _)) = rest.split_once("</Message>")

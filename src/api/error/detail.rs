@@ -13,6 +13,7 @@ use quipu_engine::{raft, storage};
 use quipu_protocol::batch;
 use quipu_protocol::proto::error::{Code, Handling};
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason};
+use quipu_protocol::types::secret;
 
 use super::{AccessError, BucketError, TooManyConnections, stored_count};
 use crate::Error;
@@ -66,7 +67,7 @@ impl Error {
         let (reason, metadata) = reason_and_metadata(self);
         let Handling { code, retry_after_ms, .. } = reason.handling();
         let metadata = bounded(metadata);
-        let message = shorten(message, TEXT_BYTES_MAX);
+        let message = secret::hide(&shorten(message, TEXT_BYTES_MAX));
         ErrorDetail {
             code: code.into(),
             reason: reason.into(),

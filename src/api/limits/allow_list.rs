@@ -43,7 +43,7 @@ impl AllowList {
     pub fn parse(text: &str) -> Option<Self> {
         let mut list = Self::default();
         for entry in text.split_terminator(',').map(str::trim) {
-            match entry {
+            match entry.to_ascii_lowercase().as_str() {
                 "public" => list.has_public = true,
                 "private" => list.networks.extend(networks(PRIVATE)),
                 "loopback" => list.networks.extend(networks(LOOPBACK)),

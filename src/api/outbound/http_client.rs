@@ -18,8 +18,9 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
+use quipu_engine::storage::fs::os::read_whole;
 use quipu_protocol::tls::TlsError;
-use rustls::pki_types::pem::PemObject as _;
+use quipu_protocol::tls::pem;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -84,8 +85,8 @@ impl Connector {
         if let Some(path) = ca {
             let invalid =
                 |reason| TlsError(format!("cannot use {setting} {}: {reason}", path.display()));
-            let found = CertificateDer::pem_file_iter(path)
-                .and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let file = read_whole(path).map_err(|error| invalid(error.to_string()))?;
+            let found = pem::blocks::<CertificateDer<'_>>(&file);
             authorities
                 .add_parsable_certificates(found.map_err(|error| invalid(error.to_string()))?);
             if authorities.is_empty() {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use quipu_client::{Client, ProducerConfig};
 use quipu_protocol::proto::v1::CreateTopicRequest;
+use quipu_protocol::types::{parse_duration, parse_size};
 
 use super::output::Output;
 use super::produce::Sending;
@@ -54,16 +55,16 @@ struct Plan {
     /// Use this topic [default: a temporary topic]
     #[arg(long)]
     topic: Option<String>,
-    /// Size of a record's value in bytes
-    #[arg(long, value_name = "N", default_value_t = 1024,
-        value_parser = clap::value_parser!(u32).range(8..1_000_000))]
+    /// Size of a record's value
+    #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = parse_record_size)]
     record_bytes: u32,
-    /// Size limit of a batch in bytes
-    #[arg(long, value_name = "N", default_value_t = 256 << 10)]
+    /// Size limit of a batch
+    #[arg(long, value_name = "SIZE", default_value = "256KiB",
+        value_parser = |text: &str| parse_size(text).map(|bytes| bytes as usize))]
     batch_bytes: usize,
     /// Time that a batch waits for more records
     #[arg(long, value_name = "DURATION", default_value = "2ms",
-        value_parser = humantime::parse_duration)]
+        value_parser = parse_duration)]
     linger: Duration,
     /// Maximum number of unacknowledged records per producer
     #[arg(long, value_name = "N", default_value_t = 2000,
@@ -213,5 +214,12 @@ impl Plan {
             buffer_bytes: defaults.buffer_bytes.max(in_flight_bytes),
             ..defaults
         }
+    }
+}
+
+fn parse_record_size(text: &str) -> Result<u32, String> {
+    match u32::try_from(parse_size(text)?) {
+        Ok(bytes @ 8..1_000_000) => Ok(bytes),
+        _ => Err("use at least 8 bytes, and less than 1MB".to_owned()),
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quipu_client::Client;
 use quipu_protocol::proto::v1::{RebalanceAction, RebalanceRequest, RebalanceResponse};
-use quipu_protocol::types::Unit;
+use quipu_protocol::types::parse_size;
 use quipu_protocol::types::text::node_names;
 
 use crate::api_message::ApiMessage;
@@ -21,7 +21,7 @@ pub(super) struct Args {
     #[arg(long, conflicts_with_all = ["stop", "rate"])]
     dry_run: bool,
     /// Maximum data per second that each node sends to new replicas; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = parse_rate, default_value = "32MiB")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "32MiB")]
     rate: u64,
     /// Stop starting new moves
     #[arg(long)]
@@ -40,10 +40,6 @@ Examples:
   quipu cluster rebalance --stop
 
 JSON: RebalanceResponse, a message of the API: see proto/quipu/v1/cluster.proto";
-
-pub(crate) fn parse_rate(text: &str) -> Result<u64, &'static str> {
-    Unit::Bytes.parse(text).ok_or("expected a size like 20MiB")
-}
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     let action = match (args.dry_run, args.stop) {

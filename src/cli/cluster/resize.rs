@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use quipu_client::Client;
 use quipu_protocol::proto::v1::{NodeState, RebalanceAction, RebalanceRequest};
+use quipu_protocol::types::parse_size;
 use quipu_protocol::types::text::node_names;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::rebalance::{self, parse_rate};
+use super::rebalance;
 use crate::confirmation::Confirmation;
 use crate::output::{Output, count};
 
@@ -25,7 +26,7 @@ pub(super) struct Args {
     #[arg(long)]
     shrink_only: bool,
     /// Maximum data per second that each node sends for the rebalance; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = parse_rate, default_value = "32MiB")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "32MiB")]
     rate: u64,
     #[command(flatten)]
     confirmation: Confirmation,

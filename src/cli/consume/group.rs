@@ -13,6 +13,7 @@ use quipu_client::{
 };
 use quipu_engine::telemetry::is_hangup_ignored;
 use quipu_protocol::proto::v1::{ErrorReason, Group, GroupMode, GroupPartition};
+use quipu_protocol::types::parse_duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -33,7 +34,7 @@ pub(super) struct Membership {
     instance_id: Option<String>,
     /// Interval between offset commits [default: 1s]
     #[arg(long, value_name = "DURATION", requires = "group",
-        value_parser = humantime::parse_duration)]
+        value_parser = parse_duration)]
     auto_commit: Option<Duration>,
     /// Do not commit offsets, so that the records are read again
     #[arg(long, requires = "group", conflicts_with = "auto_commit")]

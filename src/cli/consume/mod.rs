@@ -16,7 +16,7 @@ use self::destination::{Destination, Kind};
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_hint, with_topic_hint};
 use super::group::is_queue;
-use super::offset_spec::{Consent, parse_start};
+use super::offset_spec::{Consent, parse_start, parse_start_or};
 use super::output::{Format, Output, Printing};
 use super::record_json::line;
 use super::{ExitStatus, completions, progress};
@@ -85,11 +85,10 @@ enum Start {
 
 impl Start {
     fn parse(text: &str) -> Result<Self, String> {
-        if let Ok(position) = text.parse() {
+        if let Ok(position) = text.trim().replace(", ", ",").parse() {
             return Ok(Self::Position(position));
         }
-        let start = parse_start(text).map(Self::At);
-        start.map_err(|error| format!("{error}, or the position of a reader (0:42,1:7)"))
+        parse_start_or(text, ", or the position of a reader (0:42,1:7)").map(Self::At)
     }
 }
 

@@ -12,6 +12,7 @@ use clap::builder::NonEmptyStringValueParser;
 use futures_util::future::{FutureExt as _, join_all};
 use quipu_client::{Client, Error, Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
 use quipu_protocol::proto::v1::Group;
+use quipu_protocol::types::parse_duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};
@@ -52,7 +53,7 @@ pub(super) struct Work {
     concurrency: u16,
     /// Fail a record of a queue after this time, and kill its command; 0 means never [default: 30m]
     #[arg(long, value_name = "DURATION", requires = "group",
-        value_parser = humantime::parse_duration)]
+        value_parser = parse_duration)]
     processing_timeout: Option<Duration>,
     /// Prefetch at most this many records from a queue with more than three attempts, from 0 (off)
     /// to 1000 [default: 256]

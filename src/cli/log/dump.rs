@@ -293,13 +293,7 @@ fn preview(bytes: &[u8], bytes_max: usize) -> Preview {
         Ok(text) if text.chars().all(is_shown) => {
             Shown::Text(first_bytes(text, bytes_max).to_owned())
         }
-        _ => {
-            let mut hex = String::new();
-            for byte in &bytes[..bytes_max.min(bytes.len())] {
-                let _ = write!(hex, "{byte:02x}");
-            }
-            Shown::Hex(hex)
-        }
+        _ => Shown::Hex(hex::encode(&bytes[..bytes_max.min(bytes.len())])),
     };
     Preview { bytes: bytes.len(), shown }
 }

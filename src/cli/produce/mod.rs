@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::builder::NonEmptyStringValueParser;
 use quipu_client::{Append, Condition, Position};
+use quipu_protocol::types::parse_duration;
 use serde::Serialize;
 
 mod conditional;
@@ -43,10 +44,10 @@ pub(super) struct Args {
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_pair)]
     headers: Vec<(String, String)>,
     /// Queues deliver the records after this time; consumer groups ignore it
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     delay: Option<Duration>,
     /// Queues drop the records that are not delivered within this time; consumer groups ignore it
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     ttl: Option<Duration>,
     /// Store all lines atomically, unless a record with their key exists at or after this position,
     /// which `quipu consume --until-end` prints; without a key, any record there fails the
@@ -62,9 +63,12 @@ pub(super) struct Args {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum InputFormat {
+pub(super) enum InputFormat {
     /// A value, or a key and a value
     Text,
+    /// The same, byte for byte: only a newline ends a record
+    #[value(alias = "binary")]
+    Raw,
     /// A record as `consume -o json` prints it
     Json,
 }
@@ -82,7 +86,8 @@ pub(super) struct Sending {
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum AcksChoice {
-    /// A majority of the replicas
+    /// A majority of the replicas; `all` means the same, as in Kafka
+    #[value(alias = "all")]
     Quorum,
     /// None; any failure can lose records
     None,
@@ -112,13 +117,16 @@ impl Sending {
 }
 
 const AFTER_HELP: &str = "\
-Each line becomes one record, without its newline. Records of one partition keep the order of
-their lines. An invalid line stops the command; the lines before it are stored. If the cluster
-rejects a line, later lines may already have been sent; the command lists those that are stored.
+Each line becomes one record, without its line end. Text is UTF-8, or UTF-16 with a byte order mark,
+and its empty lines are skipped. --input raw keeps every byte but the newlines, and empty lines.
+
+Records of one partition keep the order of their lines. A file with an invalid line stores nothing.
+From a pipe, the lines before it are stored. If the cluster rejects a line, later lines may already
+have been sent; the command lists those that are stored.
 
 With --input json a line is a record as `quipu consume -o json` prints it. Only
-`value` is required; null is a tombstone. `topic`, `partition`, `offset` and
-`append_time` are ignored.
+`value` is required; null is a tombstone, and an object, array or number is stored as its
+JSON text. `topic`, `partition`, `offset` and `append_time` are ignored.
 
 Examples:
   quipu produce orders < orders.txt
@@ -135,15 +143,16 @@ pub(super) fn run(
     remote: &connection::Args,
     output: &mut Output,
 ) -> anyhow::Result<ExitStatus> {
-    let is_json = args.input == InputFormat::Json;
-    if is_json && args.key_separator.is_some() {
+    if args.input == InputFormat::Json && args.key_separator.is_some() {
         connection::usage_error("--key-separator cannot be used with --input json");
     }
     let format = match args.input {
-        InputFormat::Text => LineFormat::Text { key_separator: args.key_separator.as_deref() },
+        InputFormat::Text | InputFormat::Raw => {
+            LineFormat::Text { key_separator: args.key_separator.as_deref() }
+        }
         InputFormat::Json => LineFormat::Json,
     };
-    let lines = Lines::open(args.file.as_deref(), is_json)?;
+    let lines = Lines::open(args.file.as_deref(), args.input)?;
     let headers: Vec<_> =
         args.headers.iter().map(|(name, value)| (name.as_str(), Some(value.as_bytes()))).collect();
     let placement = args.partition.map_or(Placement::ByKey, Placement::Fixed);
@@ -168,7 +177,7 @@ pub(super) fn run(
         let producer = with_topic_hint(&client, &args.topic, client.producer(config)).await?;
         let progress = progress::records(None);
         let sender = Sender::new(producer, format, placement, headers, progress);
-        sender.with_details(args.delay, args.ttl).run(lines).await
+        sender.with_details(args.delay, args.ttl).run(lines, &client, &args.topic).await
     })?;
     print_summary(&Summary::of(&args.topic, sent, started.elapsed()), output)?;
     Ok(ExitStatus::Good)

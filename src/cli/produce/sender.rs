@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, bail};
 use indicatif::ProgressBar;
-use quipu_client::{DeliveryFuture, Producer, deliver_at, expires_at};
-use quipu_protocol::batch::Record;
+use quipu_client::{Client, DeliveryFuture, Producer, deliver_at, expires_at};
 use quipu_protocol::batch::key::partition_of;
+use quipu_protocol::batch::{Limits, Record};
 
 use super::lines::{Lines, split};
 use crate::output::count;
@@ -101,9 +101,22 @@ impl<'a> Sender<'a> {
     /// Sends all lines and waits until they are stored.
     ///
     /// # Errors
-    /// The first line that is invalid or not stored. The lines before it are stored. Later lines
-    /// can have been sent already, so those that are stored are printed.
-    pub(crate) async fn run(mut self, lines: Lines) -> anyhow::Result<Sent> {
+    /// The first line that is invalid or not stored. The lines before it are stored, unless the
+    /// input is a file and the line is invalid. Later lines can have been sent already, so those
+    /// that are stored are printed.
+    pub(crate) async fn run(
+        mut self,
+        mut lines: Lines,
+        client: &Client,
+        topic: &str,
+    ) -> anyhow::Result<Sent> {
+        if lines.is_file() {
+            // A user may lack the permission to see the limit, which the cluster enforces anyway.
+            let settings = client.describe_topic(topic).await.unwrap_or_default().config;
+            let limit = settings.get("max.record.bytes").and_then(|bytes| bytes.parse().ok());
+            let bytes_max = limit.unwrap_or(Limits::LARGEST.record_bytes_max);
+            lines.check_all(|line| self.check(line, bytes_max)).context("nothing was stored")?;
+        }
         // Reading blocks this thread only. The producer runs on others.
         let read = self.send_lines(lines).await;
         // The deliveries below report each failure with its line.
@@ -117,6 +130,39 @@ impl<'a> Sender<'a> {
             self.report_later_lines().await;
         }
         done.map(|()| self.stored)
+    }
+
+    /// Finds what [`Self::send_line`] would refuse, without sending the line.
+    fn check(&self, line: &[u8], bytes_max: u32) -> anyhow::Result<()> {
+        let (key, value, original) = match self.format {
+            LineFormat::Text { key_separator } => {
+                let (key, value) = split(line, key_separator)?;
+                (key.map_or(0, <[u8]>::len), value.len(), None)
+            }
+            LineFormat::Json => {
+                let line = InputLine::parse(line)?;
+                let [key, value] = [line.key, line.value].map(|it| it.map_or(0, |it| it.len()));
+                (key, value, line.partition)
+            }
+        };
+        if key + value > bytes_max as usize {
+            bail!("the record is too large: the topic allows {bytes_max} bytes (max.record.bytes)");
+        }
+        self.partition_for(original).map(drop)
+    }
+
+    /// Returns the partition of a record, unless its key selects one.
+    fn partition_for(&self, original: Option<u32>) -> anyhow::Result<Option<u32>> {
+        let partition = match self.placement {
+            Placement::ByKey => None,
+            Placement::Fixed(partition) => Some(partition),
+            Placement::Original => original,
+        };
+        let partitions = self.producer.partitions();
+        if let Some(partition) = partition.filter(|partition| *partition >= partitions) {
+            bail!("there is no partition {partition}: the topic has {partitions} partitions");
+        }
+        Ok(partition)
     }
 
     /// Waits for the lines after a failed line, and prints the numbers of those that are stored.
@@ -198,11 +244,7 @@ impl<'a> Sender<'a> {
         record: &Record<'_>,
         original: Option<u32>,
     ) -> anyhow::Result<DeliveryFuture> {
-        let partition = match self.placement {
-            Placement::ByKey => None,
-            Placement::Fixed(partition) => Some(partition),
-            Placement::Original => original,
-        };
+        let partition = self.partition_for(original)?;
         let partitions = self.producer.partitions();
         if let (Placement::Original, Some(partition), Some(key)) =
             (self.placement, partition, record.key)
@@ -213,9 +255,6 @@ impl<'a> Sender<'a> {
         }
         match partition {
             None => Ok(self.producer.send(record).await?),
-            Some(partition) if partition >= partitions => {
-                bail!("there is no partition {partition}: the topic has {partitions} partitions")
-            }
             Some(partition) => Ok(self.producer.send_to(partition, record).await?),
         }
     }

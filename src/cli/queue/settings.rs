@@ -1,13 +1,15 @@
 //! The options that `quipu queue create` and `quipu queue alter` share.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use clap::builder::BoolishValueParser;
 use quipu_protocol::proto::v1::{DeadLetterRoute, Group, MaxLength, Webhook};
+use quipu_protocol::types::input::{read_text, unquoted};
+use quipu_protocol::types::parse_duration;
 
 use crate::completions;
 use crate::group::milliseconds;
@@ -18,7 +20,7 @@ pub(super) struct QueueSettings {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) max_attempts: Option<u32>,
     /// Drop records older than this instead of delivering them; 0 for never [default: 0]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) ttl: Option<Duration>,
     /// Open the circuit breaker after N failed records in a row; 0 for never [default: 10 with
     /// --webhook, otherwise 0]
@@ -29,11 +31,12 @@ pub(super) struct QueueSettings {
     max_length: Option<u64>,
     /// With --max-length: reject new records instead of dropping old ones
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
-        default_missing_value = "true", requires = "max_length")]
+        value_parser = BoolishValueParser::new(), default_missing_value = "true",
+        requires = "max_length")]
     reject_new: Option<bool>,
     /// Redeliver returned records before any new ones [default: alternate between the two]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true,
-        default_missing_value = "true")]
+        value_parser = BoolishValueParser::new(), default_missing_value = "true")]
     pub(super) returned_first: Option<bool>,
     /// Publish dead letters and expired or dropped records to this exchange; '' removes the
     /// route, and a queue that was declared with AMQP then discards rejected messages
@@ -54,7 +57,7 @@ pub(super) struct QueueSettings {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     webhook_concurrency: Option<u32>,
     /// Timeout for a webhook request, 1s to 5m [default: 15s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     webhook_timeout: Option<Duration>,
 }
 
@@ -83,9 +86,8 @@ impl QueueSettings {
         for file in &self.secrets {
             // A user may give the secret in place of the file, so the error does not repeat the
             // argument.
-            let secret =
-                fs::read_to_string(file).context("cannot read the file that --secret names")?;
-            secrets.push(secret.trim().to_owned());
+            let secret = read_text(file).context("cannot read the file that --secret names")?;
+            secrets.push(unquoted(&secret).to_owned());
         }
         let timeout_ms = |timeout| u32::try_from(milliseconds(timeout).max(1)).unwrap_or(u32::MAX);
         let webhook = Webhook {

@@ -18,18 +18,25 @@ pub(crate) enum Keep {
 }
 
 impl Keep {
-    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         const EXPECTED: &str = "use a time like 7d, a size like 10GiB, until-consumed or forever";
-        match text {
+        match text.trim().to_ascii_lowercase().as_str() {
             "forever" => return Ok(Self::Forever),
             "until-consumed" => return Ok(Self::UntilConsumed),
             _ => {}
         }
-        // A number without a unit could be a time or a size.
+        if Unit::Milliseconds.ambiguity(text).is_some() {
+            return Err("the unit M is ambiguous: write MB, min for minutes, or months".to_owned());
+        }
+        if let Some(ambiguity) = Unit::Bytes.ambiguity(text) {
+            return Err(ambiguity.to_string());
+        }
+        // A number without a unit could be a time or a size. `10m` is a time.
+        let has_unit = text.contains(char::is_alphabetic);
         match (Unit::Milliseconds.parse(text), Unit::Bytes.parse(text)) {
-            (Some(ms @ 1..), None) => Ok(Self::Milliseconds(ms)),
+            (Some(ms @ 1..), _) if has_unit => Ok(Self::Milliseconds(ms)),
             (None, Some(bytes @ 1..)) => Ok(Self::Bytes(bytes)),
-            _ => Err(EXPECTED),
+            _ => Err(EXPECTED.to_owned()),
         }
     }
 }

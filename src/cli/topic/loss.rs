@@ -1,6 +1,6 @@
 //! Describes the records that a command for topics deletes.
 
-use quipu_api::topic_settings::canonical_name;
+use quipu_api::topic_settings::{canonical_name, plain};
 use quipu_client::{Client, Error, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
 use quipu_engine::group::subscription;
@@ -112,6 +112,7 @@ pub(super) async fn of_retention(
     reset: &[String],
 ) -> anyhow::Result<Option<String>> {
     let topic = with_topic_hint(client, name, client.describe_topic(name)).await?;
+    let config = Vec::from_iter(config.iter().map(|(name, value)| (name, plain(value))));
     let new = |key: &str| {
         config.iter().rev().find(|(name, _)| canonical_name(name) == key).map(|(_, value)| value)
     };

@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::connection::with_topic_hint;
 use crate::consume::{Filter, Reader, find_ends};
 use crate::output::{Format, Output, count};
-use crate::produce::{LineFormat, Lines, Placement, Sender};
+use crate::produce::{InputFormat, LineFormat, Lines, Placement, Sender};
 use crate::record_json::line;
 use crate::{completions, progress};
 
@@ -135,12 +135,12 @@ pub(super) async fn import(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let lines = Lines::open(Some(&args.file), true)?;
+    let lines = Lines::open(Some(&args.file), InputFormat::Json)?;
     let config = ProducerConfig::new(&args.name);
     let producer = with_topic_hint(client, &args.name, client.producer(config)).await?;
     let progress = progress::records(None);
     let sender = Sender::new(producer, LineFormat::Json, Placement::Original, Vec::new(), progress);
-    let sent = sender.run(lines).await?;
+    let sent = sender.run(lines, client, &args.name).await?;
     print("imported", args, sent.records, output)
 }
 

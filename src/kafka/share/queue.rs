@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use jiff::SpanRelativeTo;
+use jiff::fmt::temporal::SpanParser;
 use quipu_api::Error;
 use quipu_api::convert::check_group_name;
 use quipu_api::gate::{Authorized, to};
@@ -220,32 +222,11 @@ fn parse_start(value: &str) -> Option<Spec> {
     }
 }
 
-/// Parses a duration of ISO 8601 with whole days, hours, minutes and seconds, like `P1DT12H`.
+/// Parses a duration of ISO 8601, like `P1DT12H`. A day has 24 hours, and months are refused.
 fn parse_duration_ms(text: &str) -> Option<i64> {
-    if text.len() > 64 {
-        return None;
-    }
-    if !text.ends_with(['D', 'H', 'M', 'S']) {
-        // `P` and `PT` have no number with a unit, and would count as zero.
-        return None;
-    }
-    let rest = text.strip_prefix('P')?;
-    let (days, time) = rest.split_once('T').unwrap_or((rest, ""));
-    let mut total_ms = 0_i64;
-    for (mut rest, units) in
-        [(days, &[('D', 86_400)][..]), (time, &[('H', 3_600), ('M', 60), ('S', 1)])]
-    {
-        for (unit, seconds) in units {
-            if let Some((number, after)) = rest.split_once(*unit) {
-                total_ms += i64::from(number.parse::<u32>().ok()?) * seconds * 1_000;
-                rest = after;
-            }
-        }
-        if !rest.is_empty() {
-            return None;
-        }
-    }
-    Some(total_ms)
+    let span = SpanParser::new().parse_span(text).ok().filter(|span| !span.is_negative())?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    i64::try_from(duration.as_millis()).ok()
 }
 
 #[cfg(test)]
@@ -256,7 +237,8 @@ mod tests {
     fn durations_have_the_form_of_iso_8601() {
         assert_eq!(parse_duration_ms("P1DT1H1M1S"), Some(90_061_000));
         assert_eq!(parse_duration_ms("PT5M"), Some(300_000));
-        for invalid in ["", "P", "PT", "P5M", "PT-1S", "PT1S1H", "1h"] {
+        assert_eq!(parse_duration_ms("pt1.5s"), Some(1_500));
+        for invalid in ["-PT1S", "", "P", "PT", "P5M", "PT-1S", "PT1S1H", "1h"] {
             assert_eq!(parse_duration_ms(invalid), None, "{invalid}");
         }
     }

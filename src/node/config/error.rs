@@ -3,6 +3,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use quipu_protocol::types::secret::hide;
+
 use super::load::ValueSource;
 
 /// An invalid configuration, with all problems that were found.
@@ -84,7 +86,7 @@ struct Lines<'a>(&'a [ConfigError]);
 
 impl fmt::Display for Lines<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|problem| write!(f, "\n  {problem}"))?;
+        self.0.iter().try_for_each(|problem| write!(f, "\n  {}", hide(&problem.to_string())))?;
         if self.0.iter().all(|problem| matches!(problem, ConfigError::Missing { .. })) {
             f.write_str("\n  To try Quipu without a configuration, run `quipu dev`")
         } else {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quipu_api::limits::allow_list::AllowList;
+use quipu_protocol::types::input::items;
 use quipu_protocol::types::{NodeId, Unit};
 use serde::Serialize;
 
@@ -100,6 +101,14 @@ impl Key {
         matches!(self.kind, Kind::Switch(_))
     }
 
+    pub(super) fn unit(&self) -> Unit {
+        match self.kind {
+            Kind::Size { .. } => Unit::Bytes,
+            Kind::Time { .. } => Unit::Milliseconds,
+            _ => Unit::Things,
+        }
+    }
+
     /// Describes the allowed values.
     pub fn allowed(&self) -> String {
         match self.kind {
@@ -159,7 +168,7 @@ impl Key {
                 return Some(Value::Text(Unit::Milliseconds.show(ms)));
             }
             Kind::Switch(set) => {
-                let on = text.parse().ok()?;
+                let on = parse_switch(text)?;
                 set(config, on);
                 return Some(Value::Switch(on));
             }
@@ -183,11 +192,17 @@ impl Key {
                 set(config, Some(text).filter(|t| !t.is_empty())?.into());
             }
             Kind::Word { allowed, set } => {
-                set(config, Some(text).filter(|t| allowed.contains(t))?.to_owned());
+                let word = *allowed.iter().find(|word| word.eq_ignore_ascii_case(text))?;
+                set(config, word.to_owned());
+                return Some(Value::Text(word.to_owned()));
             }
             Kind::Label(set) => set(config, Some(text).filter(|t| is_label(t))?.to_owned()),
             Kind::Text(set) => set(config, Some(text).filter(|t| !t.is_empty())?.to_owned()),
-            Kind::Filter(set) => set(config, Some(text).filter(|t| is_filter(t))?.to_owned()),
+            Kind::Filter(set) => {
+                let filter = Vec::from_iter(items(text)).join(",").to_ascii_lowercase();
+                set(config, is_filter(&filter).then(|| filter.clone())?);
+                return Some(Value::Text(filter));
+            }
         }
         Some(Value::Text(text.to_owned()))
     }
@@ -214,9 +229,12 @@ fn parse_time(text: &str) -> Option<u64> {
     Some(text).filter(|text| has_unit || *text == "0").and_then(|t| Unit::Milliseconds.parse(t))
 }
 
-/// Splits a comma-separated list, which may be empty.
-fn items(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+fn parse_switch(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
 }
 
 fn parse_listener(text: &str) -> Option<ExtraListener> {
@@ -229,14 +247,14 @@ fn parse_listener(text: &str) -> Option<ExtraListener> {
 
 fn parse_seeds(text: &str) -> Option<Vec<(NodeId, String)>> {
     let mut seeds: Vec<(NodeId, String)> = Vec::new();
-    for seed in text.split(',') {
-        let (node, address) = seed.trim().split_once('@')?;
+    for seed in items(text) {
+        let (node, address) = seed.split_once('@')?;
         let node = Unit::Things.parse(node).filter(|node| (1..=NodeId::MAX).contains(node))?;
         let is_new = seeds.iter().all(|(other, at)| other.0 != node && at != address);
         let address = Some(address).filter(|address| is_new && is_endpoint(address))?;
         seeds.push((NodeId(node), address.to_owned()));
     }
-    Some(seeds)
+    (!seeds.is_empty()).then_some(seeds)
 }
 
 /// Returns true for `host:port`. Port 0 means the port that the server binds.

@@ -5,6 +5,8 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use quipu_protocol::types::input::unquoted;
+
 use super::args::Args;
 use super::error::{ConfigError, Error};
 use super::key::{DefaultValue, Key, Value};
@@ -82,7 +84,9 @@ pub fn load(
     let mut variables: Vec<_> = variables.into_iter().filter_map(own_variable).collect();
     variables.sort();
     let from_variable = variables.iter().find(|(name, _)| name == FILE_VARIABLE);
-    let path = args.config.clone().or_else(|| from_variable.map(|(_, path)| path.into()));
+    let from_variable =
+        from_variable.map(|(_, path)| path.to_str().map_or(path.into(), |it| unquoted(it).into()));
+    let path = args.config.clone().or(from_variable);
     if let Some(path) = path {
         layers.file(&path);
     }
@@ -149,7 +153,7 @@ impl ConfigBuilder {
             return self.problems.push(unknown_variable(name));
         };
         let lossy = || format!("{} (not UTF-8)", text.to_string_lossy());
-        let text = text.to_str().map(str::to_owned).ok_or_else(lossy);
+        let text = text.to_str().map(|text| unquoted(text).to_owned()).ok_or_else(lossy);
         self.set(key, text, ValueSource::Variable(name.to_owned()));
     }
 
@@ -158,7 +162,10 @@ impl ConfigBuilder {
         let value = text.as_ref().ok().and_then(|text| key.apply(text, &mut self.config));
         let Some(value) = value else {
             let found = text.unwrap_or_else(|found| found);
-            let allowed = key.allowed();
+            let allowed = match key.unit().ambiguity(&found) {
+                Some(ambiguity) => format!("{} ({ambiguity})", key.allowed()),
+                None => key.allowed(),
+            };
             let key = key.name;
             return self.problems.push(ConfigError::InvalidValue { key, origin, found, allowed });
         };

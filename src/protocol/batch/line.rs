@@ -6,7 +6,6 @@
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
 /// A record as a line of JSON.
@@ -55,23 +54,7 @@ impl Serialize for HexOrText<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(self.0) {
             Ok(text) => text.serialize(serializer),
-            Err(_) => Hex { hex: to_hex(self.0) }.serialize(serializer),
+            Err(_) => Hex { hex: hex::encode(self.0) }.serialize(serializer),
         }
     }
-}
-
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digit = |value: u8| char::from(DIGITS[usize::from(value)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
-}
-
-/// Parses pairs of hexadecimal digits.
-pub fn from_hex(hex: &str) -> Option<Bytes> {
-    let digit = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => Some((digit(*high)? << 4) | digit(*low)?),
-        _ => None,
-    };
-    hex.as_bytes().chunks(2).map(byte).collect()
 }

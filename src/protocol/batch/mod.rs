@@ -40,8 +40,7 @@ use std::fmt;
 pub use build::{BatchBuilder, Header, Record};
 pub use compress::Scratch;
 pub use error::{Error, Fault, Measure};
-pub(crate) use line::to_hex;
-pub use line::{HeaderLine, HexOrText, RecordLine, from_hex};
+pub use line::{HeaderLine, HexOrText, RecordLine};
 pub use records::{Headers, RecordView, Records};
 #[cfg(feature = "server")]
 pub use schema::split_schema_id;

@@ -22,6 +22,7 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 
 use crate::batch::HexOrText;
+use crate::types::input;
 
 /// The largest number below which JavaScript rounds none.
 const EXACT_MAX: u64 = 1 << 53;
@@ -47,8 +48,9 @@ pub enum BytesForm {
 /// The text is no such message.
 pub fn encode(kind: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
     let mut out = Vec::new();
+    let json = input::decode(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
     if !json.trim_ascii().is_empty() {
-        let mut source = serde_json::Deserializer::from_slice(json);
+        let mut source = serde_json::Deserializer::from_str(&json);
         source.deserialize_map(Fields { kind, out: &mut out }).map_err(without_text)?;
         source.end()?;
     }

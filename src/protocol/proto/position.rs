@@ -10,7 +10,6 @@ use std::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::v1::Position;
-use crate::batch::{from_hex, to_hex};
 
 /// Precedes [`Position::key`] in hexadecimal.
 const KEY: &str = ".key-";
@@ -33,7 +32,7 @@ impl fmt::Display for Position {
             write!(f, "@{}", self.topic_id)?;
         }
         if let Some(key) = &self.key {
-            write!(f, "{KEY}{}", to_hex(key))?;
+            write!(f, "{KEY}{}", hex::encode(key))?;
         }
         if self.reading_since_ms > 0 {
             write!(f, "{SINCE}{}", self.reading_since_ms)?;
@@ -61,7 +60,7 @@ impl FromStr for Position {
             rest = before;
         }
         if let Some((before, key)) = rest.split_once(KEY) {
-            position.key = Some(from_hex(key).ok_or(InvalidPosition)?);
+            position.key = Some(hex::decode(key).map_err(|_| InvalidPosition)?.into());
             rest = before;
         }
         if let Some((before, id)) = rest.split_once('@') {
@@ -119,7 +118,7 @@ mod tests {
             let expected = Position {
                 offsets: from_value(valid["offsets"].clone()).unwrap(),
                 topic_id: valid["topic_id"].as_str().unwrap_or_default().to_owned(),
-                key: valid["key_hex"].as_str().and_then(from_hex),
+                key: valid["key_hex"].as_str().map(|key| hex::decode(key).unwrap().into()),
                 includes_lost_records: valid["lost"] == true,
                 reading_since_ms: valid["since_ms"].as_u64().unwrap_or(0),
             };

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
@@ -30,6 +29,7 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 use super::certificate::names_of;
 use super::connect::roots;
 use super::files::{CLIENT_AUTHORITIES, Files, REVOCATION_LISTS, invalid};
+use super::pem;
 use super::{TlsError, provider};
 
 /// Also accepts clients without a certificate, which then need a token.
@@ -62,9 +62,9 @@ struct Revoked(Vec<String>);
 impl ClientVerifier {
     /// Returns `None` without `clients.crt`, or if all of its authorities are revoked.
     pub(super) fn new(files: &Files) -> Result<Option<Self>, TlsError> {
-        let Some(pem) = &files.client_authorities else { return Ok(None) };
-        let subjects = roots(pem).map_err(invalid(CLIENT_AUTHORITIES))?.subjects();
-        let authorities: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+        let Some(file) = &files.client_authorities else { return Ok(None) };
+        let subjects = roots(file).map_err(invalid(CLIENT_AUTHORITIES))?.subjects();
+        let authorities = pem::blocks::<CertificateDer<'_>>(file);
         let authorities = authorities.map_err(invalid(CLIENT_AUTHORITIES))?;
         let lists = read_lists(files)?;
         let revocations = Revocations::new(&lists)?;
@@ -267,9 +267,8 @@ fn has_issuer_among(authority: &CertificateDer<'_>, all: &[CertificateDer<'_>]) 
 }
 
 fn read_lists(files: &Files) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let Some(pem) = &files.revocation_lists else { return Ok(Vec::new()) };
-    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(pem).collect();
-    let lists = lists.map_err(invalid(REVOCATION_LISTS))?;
+    let Some(file) = &files.revocation_lists else { return Ok(Vec::new()) };
+    let lists = pem::blocks(file).map_err(invalid(REVOCATION_LISTS))?;
     if lists.is_empty() {
         return Err(TlsError(format!(
             "{REVOCATION_LISTS} contains no revocation list in PEM form"

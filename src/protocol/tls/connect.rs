@@ -11,7 +11,6 @@ use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
@@ -21,6 +20,7 @@ use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 
+use super::pem;
 use super::{HTTP2, Stream, TlsError, provider};
 
 /// Time limit for an endpoint that has none.
@@ -118,14 +118,13 @@ impl Tls {
 }
 
 /// Reads the certificate authorities in a PEM file.
-pub(super) fn roots(pem: &[u8]) -> Result<RootCertStore, TlsError> {
+pub(super) fn roots(file: &[u8]) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pem) {
-        let certificate = certificate.map_err(|error| TlsError(error.to_string()))?;
+    for certificate in pem::blocks(file).map_err(|error| TlsError(error.to_string()))? {
         roots.add(certificate).map_err(|error| TlsError(error.to_string()))?;
     }
     if roots.is_empty() {
-        return Err(TlsError("the file contains no certificate".to_owned()));
+        return Err(TlsError("the file contains no certificate in PEM form".to_owned()));
     }
     Ok(roots)
 }
@@ -137,12 +136,17 @@ pub(super) fn certified(
     (key_name, key): (&str, &[u8]),
 ) -> Result<CertifiedKey, TlsError> {
     let invalid = |name, error| TlsError(format!("{name} is not valid: {error}"));
-    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>();
+    let chain = pem::blocks::<CertificateDer<'_>>(chain);
     let chain = chain.map_err(|error| invalid(chain_name, error))?;
     if chain.is_empty() {
         return Err(TlsError(format!("{chain_name} contains no certificate in PEM form")));
     }
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| invalid(key_name, error))?;
+    let keys = pem::blocks::<PrivateKeyDer<'_>>(key).map_err(|error| invalid(key_name, error))?;
+    let Some(key) = keys.into_iter().next() else {
+        return Err(TlsError(format!(
+            "{key_name} contains no unencrypted private key in PEM form"
+        )));
+    };
     CertifiedKey::from_der(chain, key, &provider())
         .map_err(|error| TlsError(format!("{chain_name} and {key_name} do not fit: {error}")))
 }

@@ -19,9 +19,9 @@ use rcgen::{
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use rustls::pki_types::pem::PemObject as _;
 
-use super::{TlsError, Token};
+use super::{TlsError, Token, pem};
+use crate::types::input::decode;
 
 const CLUSTER_KEY: &str = "cluster.key";
 const CA_CERTIFICATE: &str = "ca.crt";
@@ -118,8 +118,8 @@ impl Files {
             None
         };
         let optional = |name| dir.join(name).exists().then(|| read(dir, name)).transpose();
-        let admin =
-            optional(ADMIN_TOKEN)?.map(|text| Token::parse(&String::from_utf8_lossy(&text)));
+        let admin = optional(ADMIN_TOKEN)?
+            .map(|file| Token::parse(&decode(&file).map_err(|error| TlsError(error.to_string()))?));
         Ok(Self {
             keys,
             certificate,
@@ -162,14 +162,15 @@ fn read_keys(dir: &Path) -> Result<Vec<KeyPair>, TlsError> {
     parse_keys(&read(dir, CLUSTER_KEY)?)
 }
 
-fn parse_keys(pem: &[u8]) -> Result<Vec<KeyPair>, TlsError> {
+fn parse_keys(file: &[u8]) -> Result<Vec<KeyPair>, TlsError> {
     let mut keys = Vec::new();
-    for key in PrivatePkcs8KeyDer::pem_slice_iter(pem) {
-        let key = key.map_err(|error| TlsError(format!("{CLUSTER_KEY} is not valid: {error}")))?;
+    for key in pem::blocks::<PrivatePkcs8KeyDer<'_>>(file).map_err(invalid(CLUSTER_KEY))? {
         keys.push(KeyPair::try_from(&key).map_err(invalid(CLUSTER_KEY))?);
     }
     if keys.is_empty() {
-        Err(TlsError(format!("{CLUSTER_KEY} contains no private key")))
+        Err(TlsError(format!(
+            "{CLUSTER_KEY} contains no private key in unencrypted PKCS #8 PEM form"
+        )))
     } else {
         Ok(keys)
     }
@@ -184,7 +185,7 @@ pub(super) fn invalid<E: std::fmt::Display>(name: &'static str) -> impl Fn(E) ->
 pub(super) fn authority(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     let id = params.key_identifier(key);
-    let id: String = id.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let id = hex::encode(&id[..4]);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, format!("Quipu cluster {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

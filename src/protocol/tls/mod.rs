@@ -18,6 +18,7 @@ mod files;
 mod keepalive;
 #[cfg(feature = "server")]
 mod node;
+pub mod pem;
 mod scram;
 mod token;
 
@@ -37,7 +38,7 @@ pub use self::keepalive::{KeepaliveConnector, Watched};
 #[cfg(feature = "server")]
 pub use self::node::{NodeTls, TlsConfig, TlsMode};
 pub use self::scram::Scram;
-pub use self::token::{Token, TokenHash, is_jwt, token_id, user_of};
+pub use self::token::{Token, TokenHash, bare_token, is_jwt, token_id, user_of};
 
 /// A TCP connection, with or without TLS.
 pub type Stream = Either<TcpStream, Box<tokio_rustls::TlsStream<TcpStream>>>;

@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::{Scram, TlsError};
 use crate::proto::v1::NewToken;
+use crate::types::input::{read_text, unquoted};
 
 const PREFIX: &str = "quipu_";
 /// The random part of a token.
@@ -43,12 +44,12 @@ impl Token {
         Self { text: format!("{PREFIX}{user}_{}", Uuid::new_v4().simple()).into(), file: None }
     }
 
-    /// Parses a token. Ignores space around it.
+    /// Parses a token. Ignores space and quotes around it, and `Bearer` before it.
     ///
     /// # Errors
     /// [`TlsError`] if the text is no token.
     pub fn parse(text: &str) -> Result<Self, TlsError> {
-        let text = text.trim();
+        let text = bare_token(text);
         if user_of(text).is_none() && !is_jwt(text) {
             let text = "a token has the form quipu_USER_ and 32 digits, or is a JSON Web Token";
             return Err(TlsError(text.to_owned()));
@@ -62,7 +63,7 @@ impl Token {
     /// # Errors
     /// [`TlsError`] if the file cannot be read, or contains no token.
     pub fn read(path: impl AsRef<Path>) -> Result<Self, TlsError> {
-        let text = std::fs::read_to_string(&path).map_err(|error| TlsError(error.to_string()))?;
+        let text = read_text(path.as_ref()).map_err(|error| TlsError(error.to_string()))?;
         Ok(Self { file: Some(path.as_ref().into()), ..Self::parse(&text)? })
     }
 
@@ -101,6 +102,15 @@ impl Token {
             scram_sha256: Scram::Sha256.keys(self).into(),
             scram_sha512: Scram::Sha512.keys(self).into(),
         }
+    }
+}
+
+/// Returns a token without what is often pasted with it: space, quotes, and the word `Bearer`.
+pub fn bare_token(text: &str) -> &str {
+    let text = unquoted(text);
+    match text.split_once(' ') {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("Bearer") => token.trim_start(),
+        _ => text,
     }
 }
 
@@ -148,7 +158,7 @@ impl TokenHash {
 
 /// Returns the id by which commands name a token: the beginning of its hash.
 pub fn token_id(hash: &[u8]) -> String {
-    hash.iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&hash[..hash.len().min(4)])
 }
 
 #[cfg(test)]

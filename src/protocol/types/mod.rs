@@ -9,10 +9,13 @@
 //! * Producer ids increase with the clock, so that metadata restored from a backup does not reissue
 //!   them.
 
+pub mod input;
 mod level;
+pub mod secret;
 #[cfg(feature = "server")]
 pub mod shell;
 pub mod text;
+#[cfg(feature = "server")]
 mod time;
 mod trace_context;
 mod unit;
@@ -24,9 +27,10 @@ use prost::Message;
 use uuid::Uuid;
 
 pub use self::level::Level;
-pub use self::time::parse_time;
+#[cfg(feature = "server")]
+pub use self::time::{DefaultZone, TimeError, local_time, parse_time};
 pub use self::trace_context::{InvalidTraceparent, TRACEPARENT, TraceContext};
-pub use self::unit::Unit;
+pub use self::unit::{Ambiguity, Unit, parse_duration, parse_size};
 
 /// 2026-01-01, in milliseconds since 1970. No record is older. A clock that shows an earlier time
 /// is wrong.

@@ -24,15 +24,7 @@ pub fn count(number: u64, noun: &str) -> String {
 
 /// Formats a number of bytes, like `1.5 KiB`.
 pub fn bytes(number: u64) -> String {
-    let mut value = number as f64;
-    let mut unit = "B";
-    for larger in ["KiB", "MiB", "GiB", "TiB"] {
-        if value < 1024.0 {
-            break;
-        }
-        (value, unit) = (value / 1024.0, larger);
-    }
-    if unit == "B" { format!("{number} B") } else { format!("{value:.1} {unit}") }
+    bytesize::ByteSize(number).display().iec().to_string()
 }
 
 /// Formats a time as RFC 3339, in UTC with milliseconds, or as `-` if it lies outside of the years

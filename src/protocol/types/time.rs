@@ -1,47 +1,100 @@
 //! Parses times that people write.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use jiff::Timestamp;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::{AmbiguousOffset, TimeZone};
 
-/// Length of `2026-12-01`.
-const DATE_LEN: usize = 10;
-/// Length of `+01:00`.
-const ZONE_LEN: usize = 6;
-const MINUTE_MS: i64 = 60_000;
+use super::{Ambiguity, Unit, now_ms};
 
-/// Parses an age, a date or an RFC 3339 time into milliseconds since 1970. An age may begin with
-/// `-`.
-pub fn parse_time(text: &str) -> Option<i64> {
-    if let Ok(age) = humantime::parse_duration(text.strip_prefix('-').unwrap_or(text)) {
-        return unix_ms(SystemTime::now().checked_sub(age)?);
-    }
-    if text.len() == DATE_LEN {
-        return unix_ms(humantime::parse_rfc3339_weak(&format!("{text}T00:00:00Z")).ok()?);
-    }
-    let zone = text.len().checked_sub(ZONE_LEN).and_then(|at| text.split_at_checked(at));
-    let (local, ahead) = match zone.and_then(|(local, zone)| Some((local, zone_offset(zone)?))) {
-        // `2026-12-01T10:00:00Z+01:00` has two time zones.
-        Some((local, _)) if local.ends_with('Z') => return None,
-        Some(found) => found,
-        None => (text, 0),
-    };
-    unix_ms(humantime::parse_rfc3339_weak(local).ok()?)?.checked_sub(ahead)
+/// The time zone of a time that names none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DefaultZone {
+    /// That of this machine. Only for commands: all nodes must read a request alike.
+    Local,
+    /// UTC.
+    Utc,
 }
 
-/// Returns how far a time zone like `+01:00` is ahead of UTC, in milliseconds.
-fn zone_offset(zone: &str) -> Option<i64> {
-    let sign = match zone.as_bytes().first()? {
-        b'+' => 1,
-        b'-' => -1,
-        _ => return None,
-    };
-    let (hours, minutes) = zone[1..].split_once(':')?;
-    let number = |digits: &str, end: i64| {
-        let is_number = digits.len() == 2 && digits.bytes().all(|digit| digit.is_ascii_digit());
-        digits.parse::<i64>().ok().filter(|number| is_number && *number < end)
-    };
-    Some(sign * (number(hours, 24)? * 60 + number(minutes, 60)?) * MINUTE_MS)
+/// The reason why a text does not identify a time.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TimeError {
+    /// The text has another form. The caller knows what else it could be.
+    #[error("use now, an age (2h), a date (2026-12-01) or a time (2026-12-01 10:00)")]
+    Invalid,
+    /// The unit of an age has two meanings.
+    #[error(transparent)]
+    Unit(#[from] Ambiguity),
+    /// A change of the clocks skips or repeats the time, or the time zone is unknown.
+    #[error("{0}")]
+    Zone(String),
 }
 
-fn unix_ms(time: SystemTime) -> Option<i64> {
-    i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
+/// Parses `now`, an age, a date or an ISO 8601 time into milliseconds since 1970. An age may begin
+/// with `-`.
+///
+/// # Errors
+/// [`TimeError`], also for a time before 1970.
+pub fn parse_time(text: &str, zone: DefaultZone) -> Result<i64, TimeError> {
+    let text = text.trim();
+    let age = text.strip_prefix('-').unwrap_or(text);
+    let time_ms = if text.eq_ignore_ascii_case("now") {
+        now_ms()
+    } else if let Ok(age) = super::parse_duration(age) {
+        now_ms().saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX))
+    } else if let Some(ambiguity) = Unit::Milliseconds.ambiguity(age) {
+        return Err(ambiguity.into());
+    } else {
+        parse_timestamp(text, zone)?.as_millisecond()
+    };
+    if time_ms < 0 { Err(TimeError::Invalid) } else { Ok(time_ms) }
+}
+
+fn parse_timestamp(text: &str, default: DefaultZone) -> Result<Timestamp, TimeError> {
+    // `date`, `git` and `journalctl` put a space before the zone.
+    let text = text.replace(" +", "+").replace(" -", "-").replace(" UTC", "Z");
+    let pieces = Pieces::parse(&text).map_err(|_| TimeError::Invalid)?;
+    let named = pieces.to_time_zone().map_err(|error| TimeError::Zone(error.to_string()))?;
+    let zone = match (pieces.to_numeric_offset(), named, default) {
+        (Some(offset), _, _) => TimeZone::fixed(offset),
+        (None, Some(named), _) => named,
+        (None, None, DefaultZone::Local) => local_zone()?,
+        (None, None, DefaultZone::Utc) => TimeZone::UTC,
+    };
+    let Some(time) = pieces.time() else {
+        // A day has one beginning, even if the clocks change at midnight.
+        let start = pieces.date().to_zoned_datetime(zone).map_err(|_| TimeError::Invalid)?;
+        return Ok(start.timestamp());
+    };
+    let time = pieces.date().to_datetime(time);
+    let found = zone.to_ambiguous_timestamp(time);
+    let (cause, before, after) = match found.offset() {
+        AmbiguousOffset::Unambiguous { .. } => {
+            return found.unambiguous().map_err(|_| TimeError::Invalid);
+        }
+        AmbiguousOffset::Gap { before, after } => ("does not exist", before, after),
+        AmbiguousOffset::Fold { before, after } => ("is ambiguous", before, after),
+    };
+    let [before, after] = [before, after].map(|offset| Pieces::from(time).with_offset(offset));
+    Err(TimeError::Zone(format!(
+        "this time {cause} in its time zone, because daylight saving time changes the clocks \
+         then; write {before} or {after}"
+    )))
+}
+
+fn local_zone() -> Result<TimeZone, TimeError> {
+    match (TimeZone::try_system(), std::env::var_os("TZ")) {
+        (Ok(zone), _) => Ok(zone),
+        // Containers often have no time zone, and their clocks show UTC.
+        (Err(_), None) => Ok(TimeZone::UTC),
+        (Err(_), Some(name)) => Err(TimeError::Zone(format!(
+            "the time zone {name:?} in TZ is unknown; correct it, install tzdata, or add an offset \
+             like +01:00 to the time"
+        ))),
+    }
+}
+
+/// Formats a time in the zone of this machine, with its offset, as [`parse_time`] reads it.
+pub fn local_time(unix_ms: i64) -> String {
+    let Ok(time) = Timestamp::from_millisecond(unix_ms) else { return "-".to_owned() };
+    time.display_with_offset(TimeZone::system().to_offset(time)).to_string()
 }

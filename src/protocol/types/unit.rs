@@ -2,47 +2,62 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
+
 /// The unit of a configured number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
     /// A number without a unit.
     Things,
-    /// Bytes. KiB to TiB count in powers of 1,024, and kB to TB in powers of 1,000.
+    /// Bytes. `GiB` and `Gi` count in powers of 1,024, and `GB` and `G` in powers of 1,000.
     Bytes,
     /// Milliseconds.
     Milliseconds,
 }
 
+/// A unit whose meaning depends on its letter case, so that either reading can be a mistake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Ambiguity {
+    /// `1M` as a duration.
+    #[error("the unit M is ambiguous: write min for minutes, or months")]
+    MinutesOrMonths,
+    /// `1Mb` as a size.
+    #[error("a unit like Mb is ambiguous, because it can mean bits: write MB or MiB for bytes")]
+    BitsOrBytes,
+}
+
 /// The binary units, the largest first.
 const BINARY_UNITS: [(&str, u64); 4] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-/// The decimal units. They are accepted, but never printed.
-const DECIMAL_UNITS: [(&str, u64); 6] = [
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("kB", 1_000),
-    ("KB", 1_000),
-    ("B", 1),
-];
 
 impl Unit {
     /// Parses a number with an optional unit, for example `64MiB` or `10s`. Returns `None` if the
     /// text is invalid.
     pub fn parse(self, text: &str) -> Option<u64> {
+        let text = text.trim();
         let is_plain = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         match self {
             _ if is_plain => text.parse().ok(),
             Self::Things => None,
-            Self::Bytes => {
-                let with = |(name, bytes): &(&str, u64)| Some((text.strip_suffix(name)?, *bytes));
-                let (number, bytes) = BINARY_UNITS.iter().chain(&DECIMAL_UNITS).find_map(with)?;
-                Self::Things.parse(number.trim_end())?.checked_mul(bytes)
-            }
+            Self::Bytes => parse_size(text).ok(),
             Self::Milliseconds => {
-                let duration = humantime::parse_duration(text).ok()?;
+                let duration = parse_duration(text).ok()?;
                 let is_whole = duration.subsec_nanos() % 1_000_000 == 0;
                 is_whole.then(|| u64::try_from(duration.as_millis()).ok())?
+            }
+        }
+    }
+
+    /// Returns the reason if [`Self::parse`] refuses a text because it has two meanings.
+    pub fn ambiguity(self, text: &str) -> Option<Ambiguity> {
+        let mut units = text.split(|c: char| !c.is_alphabetic());
+        let is_bits =
+            |unit: &str| matches!(unit.as_bytes(), [b'A'..=b'Z', b'b'] | [b'A'..=b'Z', b'i', b'b']);
+        match self {
+            Self::Things => None,
+            Self::Bytes => units.any(is_bits).then_some(Ambiguity::BitsOrBytes),
+            Self::Milliseconds => {
+                units.any(|unit| unit == "M").then_some(Ambiguity::MinutesOrMonths)
             }
         }
     }
@@ -72,5 +87,50 @@ impl Unit {
             Self::Milliseconds => "a number of milliseconds, or a time like 250ms, 10s or 1h,",
         };
         format!("{what} from {} to {}", self.show(min), self.show(max))
+    }
+}
+
+/// Parses a duration like `90s`, `1.5h` or `1H 30min`.
+///
+/// # Errors
+/// The reason, for the user.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    if let Some(ambiguity) = Unit::Milliseconds.ambiguity(text) {
+        return Err(ambiguity.to_string());
+    }
+    humantime::parse_duration(&text.trim().to_lowercase()).map_err(|error| error.to_string())
+}
+
+/// Parses a size like `4096`, `10G`, `1.5GB` or `64 MiB` into bytes.
+///
+/// # Errors
+/// The reason, for the user.
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    if let Some(ambiguity) = Unit::Bytes.ambiguity(text) {
+        return Err(ambiguity.to_string());
+    }
+    // The library would read `1.000` as one byte, and a size that is too large as the largest.
+    let has_prefix = text.contains(|c: char| c.is_alphabetic() && !matches!(c, 'b' | 'B'));
+    match text.trim().parse() {
+        Ok(ByteSize(bytes)) if bytes < u64::MAX && (has_prefix || !text.contains('.')) => Ok(bytes),
+        _ => Err("use a size like 4096, 1.5GB or 20MiB".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::text;
+
+    #[test]
+    fn printed_sizes_and_durations_are_read_again() {
+        for number in [0, 1, 1_023, 1_536, 64 << 20, 3 << 40] {
+            assert_eq!(Unit::Bytes.parse(&Unit::Bytes.show(number)), Some(number));
+            assert_eq!(Unit::Bytes.parse(&text::bytes(number)), Some(number));
+        }
+        for ms in [0, 250, 90_000, 86_400_000, 45 * 86_400_000, 400 * 86_400_000] {
+            assert_eq!(Unit::Milliseconds.parse(&Unit::Milliseconds.show(ms)), Some(ms));
+            assert_eq!(Unit::Milliseconds.parse(&text::duration(ms)), Some(ms));
+        }
     }
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use quipu_protocol::types::input::decode;
 use serde_json::{Map, Value, json};
 use tonic::body::Body;
 use uuid::Uuid;
@@ -40,7 +41,8 @@ impl Envelope {
         };
         let operation = target.to_str().ok().and_then(|target| target.rsplit('.').next());
         let operation = operation.unwrap_or_default();
-        let mut fields = if body.is_empty() { Map::new() } else { serde_json::from_slice(body)? };
+        let body = decode(body).map_err(<serde_json::Error as serde::de::Error>::custom)?;
+        let mut fields = if body.is_empty() { Map::new() } else { serde_json::from_str(&body)? };
         query::convert_numbered(self.service.collections, operation, &mut fields);
         Ok((operation.to_owned(), fields.into()))
     }

@@ -3,6 +3,7 @@
 use http::StatusCode;
 use quipu_api::Error;
 use quipu_protocol::proto::error::message_of;
+use quipu_protocol::types::secret;
 use serde::Serialize;
 use tonic::{Code, Status};
 
@@ -100,7 +101,7 @@ pub(super) struct FailedEntry {
 
 impl Fault {
     pub(super) fn new(kind: FaultKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, message: secret::hide(&message.into()) }
     }
 
     /// A parameter has a value that is not allowed.

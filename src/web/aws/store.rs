@@ -235,7 +235,7 @@ fn deduplication_id(message: &NewMessage, rules: Rules, is_fifo: bool) -> Result
         }
         None if rules.deduplicates_content => {
             let hash = digest(&SHA256, message.message_body.as_bytes());
-            hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+            hex::encode(hash)
         }
         None => {
             let text = "FIFO messages need a MessageDeduplicationId, unless the queue or topic has \

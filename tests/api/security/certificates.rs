@@ -149,9 +149,9 @@ async fn each_revocation_list_counts_also_for_an_authority_in_the_trusted_file()
     let [good, bad] = ["good", "bad"].map(|name| Certificate::authority(name, Some(&root)));
     let [kept, revoked, below_bad] =
         [&good, &root, &bad].map(|issuer| issuer.issue("web", dns("web.shop.example.org")));
-    let site =
-        Site::start(&[&root, &good, &bad], &[root.revoke(&[]), root.revoke(&[&revoked, &bad])])
-            .await;
+    // An editor has saved the second list with a byte order mark.
+    let lists = [root.revoke(&[]), format!("\u{feff}{}", root.revoke(&[&revoked, &bad]))];
+    let site = Site::start(&[&root, &good, &bad], &lists).await;
     assert_eq!(site.user_of(&[&kept]).await.as_deref(), Some("shop"));
     assert_eq!(site.user_of(&[&revoked]).await, None);
     assert_eq!(site.user_of(&[&below_bad]).await, None);

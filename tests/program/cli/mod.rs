@@ -8,6 +8,7 @@ mod demo;
 mod dev;
 mod group_command;
 mod groups;
+mod inputs;
 mod links;
 mod offline;
 mod open_files;

@@ -1,0 +1,78 @@
+//! Parses the command line, and reports why it is invalid.
+
+use std::io::{self, Write as _};
+use std::str::FromStr;
+
+use clap::error::{ContextKind, ContextValue};
+use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use quipu_protocol::types::secret;
+
+use super::{Cli, other_tools};
+
+/// Returns the arguments of the process. Exits if they are invalid, or ask for help.
+pub(super) fn parse() -> Cli {
+    let mut command = ignoring_case(Cli::command());
+    let parsed = command.try_get_matches_from_mut(std::env::args_os()).and_then(|mut matches| {
+        Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+    });
+    parsed.unwrap_or_else(|error| exit_with_usage(error))
+}
+
+/// Parses an item of a comma-separated list, without the space around it.
+pub(super) fn item<T: FromStr>(text: &str) -> Result<T, T::Err> {
+    text.trim().parse()
+}
+
+/// Lets each option with a fixed set of words accept them in any letter case.
+fn ignoring_case(command: Command) -> Command {
+    let command = command.mut_args(|option| {
+        let takes_values = option.get_action().takes_values();
+        option.ignore_case(takes_values)
+    });
+    command.mut_subcommands(ignoring_case)
+}
+
+/// Prints why the arguments are invalid, or the requested help, and exits.
+fn exit_with_usage(mut error: clap::Error) -> ! {
+    if !error.use_stderr() {
+        error.exit();
+    }
+    let args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
+    let hint = other_tools::hint(&Vec::from_iter(args));
+    if hint.is_some() {
+        // These tips only compare spellings, and would contradict the hint.
+        error.remove(ContextKind::Suggested);
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::SuggestedSubcommand);
+    }
+    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand]
+    {
+        if let Some(ContextValue::String(given)) = error.get(kind) {
+            let shown = without_login_and_path(given);
+            error.insert(kind, ContextValue::String(shown));
+        }
+    }
+    let hint = hint.map_or_default(|command| format!("\nhint: {command}\n"));
+    // Without standard error, nothing can be reported.
+    let _ = write!(io::stderr(), "{}", secret::hide(&format!("{}{hint}", error.render())));
+    std::process::exit(error.exit_code())
+}
+
+/// Hides the parts of a misplaced argument that can be secret, but have no form by which
+/// [`secret::hide`] could tell: the password in `user:password@host`, and the path of a webhook.
+fn without_login_and_path(argument: &str) -> String {
+    match argument.split_once("://") {
+        Some((scheme, rest)) => match rest.rsplit('@').next().and_then(|it| it.split_once('/')) {
+            Some((host, path)) if scheme.contains("http") && !path.is_empty() => {
+                format!("{scheme}://{host}/***")
+            }
+            _ => argument.to_owned(),
+        },
+        None => match argument.rsplit_once('@') {
+            Some((login, host)) if login.contains(':') && !login.starts_with(char::is_numeric) => {
+                format!("***@{host}")
+            }
+            _ => argument.to_owned(),
+        },
+    }
+}
