@@ -38,7 +38,8 @@ fn exit_with_usage(mut error: clap::Error) -> ! {
         error.exit();
     }
     let args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
-    let hint = other_tools::hint(&Vec::from_iter(args));
+    let args = Vec::from_iter(args);
+    let hint = other_tools::hint(&args);
     if hint.is_some() {
         // These tips only compare spellings, and would contradict the hint.
         error.remove(ContextKind::Suggested);
@@ -53,8 +54,17 @@ fn exit_with_usage(mut error: clap::Error) -> ! {
         }
     }
     let hint = hint.map_or_default(|command| format!("\nhint: {command}\n"));
+    let mut text = secret::hide(&format!("{}{hint}", error.render()));
+    // A list is split before its items are checked, so a comma can cut a password off its `@`.
+    for (item, _) in args.iter().filter_map(|arg| arg.rsplit_once('@')?.0.split_once(',')) {
+        if let Some((_, password)) = item.rsplit_once(':')
+            && password.contains(|c: char| !c.is_ascii_digit())
+        {
+            text = text.replace(&format!(":{password}"), ":***");
+        }
+    }
     // Without standard error, nothing can be reported.
-    let _ = write!(io::stderr(), "{}", secret::hide(&format!("{}{hint}", error.render())));
+    let _ = write!(io::stderr(), "{text}");
     std::process::exit(error.exit_code())
 }
 

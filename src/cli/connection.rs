@@ -150,7 +150,9 @@ impl Args {
         if self.context.is_none()
             && let Some(servers) = variable("QUIPU_SERVER")
         {
+            // A password can contain commas. Only the error for the item with its `@` hides it.
             let servers = items(&servers)
+                .filter(|item| item.contains('@') || !servers.contains('@'))
                 .map(parse_server)
                 .collect::<Result<Vec<_>, _>>()
                 .map_err(|error| InvalidVariable("QUIPU_SERVER", error))?;

@@ -82,7 +82,10 @@ impl InputLine {
             None if error.is_eof() => Err(serde_json::Error::custom(ONE_OBJECT)),
             None => Err(error),
         });
-        let mut parsed = parsed?;
+        // The caller knows the number of the line.
+        let mut parsed = parsed.map_err(|error| {
+            serde_json::Error::custom(error.to_string().replace(" at line 1 column", " at column"))
+        })?;
         if let Some(id) = parsed.schema_id {
             let Some(value) = &parsed.value else {
                 return Err(serde::de::Error::custom("a `schema_id` needs a value"));

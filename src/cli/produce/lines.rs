@@ -28,8 +28,8 @@ pub(crate) struct Lines {
     file: Option<(File, u64)>,
     format: InputFormat,
     line_bytes_max: usize,
-    /// The number of empty lines that were skipped.
-    empty: u64,
+    /// The number of blank lines that were skipped.
+    blank: u64,
     /// The last line, without its line end.
     pub(super) line: Vec<u8>,
     /// The number of the last line, from 1.
@@ -62,7 +62,7 @@ impl Lines {
     }
 
     fn new(input: Box<dyn BufRead>, format: InputFormat, line_bytes_max: usize) -> Self {
-        Self { input, file: None, format, line_bytes_max, empty: 0, line: Vec::new(), number: 0 }
+        Self { input, file: None, format, line_bytes_max, blank: 0, line: Vec::new(), number: 0 }
     }
 
     /// Returns false for a pipe or a terminal, whose lines must be sent as they arrive.
@@ -94,9 +94,9 @@ impl Lines {
     /// If the input cannot be read, or the line is too long or not text.
     pub(super) fn read_next(&mut self) -> anyhow::Result<bool> {
         let has_line = self.advance()?;
-        if !has_line && self.empty > 0 && self.format == InputFormat::Text {
-            let lines = count(self.empty, "empty line");
-            eprintln!("skipped {lines}; with --input raw, such a line is an empty record");
+        if !has_line && self.blank > 0 && self.format == InputFormat::Text {
+            let lines = count(self.blank, "blank line");
+            eprintln!("skipped {lines}; with --input raw, such a line is a record");
         }
         Ok(has_line)
     }
@@ -110,11 +110,10 @@ impl Lines {
         }
         while let Some(is_whole) = self.read_bytes()? {
             self.trim_text(is_whole).with_context(|| format!("line {}", self.number))?;
-            let is_blank = self.format == InputFormat::Json && self.line.trim_ascii().is_empty();
-            if !self.line.is_empty() && !is_blank {
+            if !self.line.trim_ascii().is_empty() {
                 return Ok(true);
             }
-            self.empty += 1;
+            self.blank += 1;
         }
         Ok(false)
     }
@@ -150,9 +149,10 @@ impl Lines {
             InputFormat::Json => "",
             _ => ", or use --input raw to store the bytes as they are",
         };
-        let Some(text) = str::from_utf8(&self.line).ok().filter(|text| !text.contains('\0')) else {
-            bail!("{NotText}{as_bytes}");
-        };
+        let Ok(text) = str::from_utf8(&self.line) else { bail!("{NotText}{as_bytes}") };
+        if text.contains('\0') {
+            bail!("it has a zero byte, so {NotText}{as_bytes}");
+        }
         let text = text.trim_end_matches('\r');
         if self.number == 1 && !is_whole && text.contains('\r') {
             bail!(

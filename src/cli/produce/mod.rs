@@ -118,7 +118,7 @@ impl Sending {
 
 const AFTER_HELP: &str = "\
 Each line becomes one record, without its line end. Text is UTF-8, or UTF-16 with a byte order mark,
-and its empty lines are skipped. --input raw keeps every byte but the newlines, and empty lines.
+and its blank lines are skipped. --input raw keeps all lines, and every byte but the newlines.
 
 Records of one partition keep the order of their lines. A file with an invalid line stores nothing.
 From a pipe, the lines before it are stored. If the cluster rejects a line, later lines may already

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use regex_lite::Regex;
 
 /// The form of each kind of secret. The group `kept` is the part before the secret.
-const FORMS: [&str; 6] = [
+const FORMS: [&str; 7] = [
     // A token, even if its beginning or its end was lost.
     r"(?i)(?<kept>ipu_\S+_)[0-9a-f]{16,}\w*",
     // A JSON Web Token.
@@ -17,6 +17,8 @@ const FORMS: [&str; 6] = [
     r"(?s)(?<kept>BEGIN [A-Z ]*PRIVATE KEY-*).*?(?:END [A-Z ]*PRIVATE KEY-*|$)",
     // The credentials in a URL. The keys of AWS contain slashes.
     r"(?<kept>\w://)[^/\s]\S*(?<after>@)",
+    // The path of a webhook that was given as a name. Errors need the paths of other URLs.
+    r#"(?<kept>(?:name|topic|group|queue) "https?://[^/\s"]+/)[^\s"]+"#,
     // The query of a URL, which can be a signature.
     r#"(?<kept>\w://[^\s?]*\?)[^\s`'"]+"#,
 ];
@@ -57,6 +59,7 @@ mod tests {
                 "-----BEGIN PRIVATE KEY-----\nMIG\n-----END PRIVATE KEY-----: x",
                 "-----BEGIN PRIVATE KEY-----***: x",
             ),
+            (r#"invalid name "https://host/a/b": x"#, r#"invalid name "https://host/***": x"#),
             ("s3://key:a/b@c@bucket/x is", "s3://***@bucket/x is"),
             ("`az://container/x?sig=1&se=2` is", "`az://container/x?***` is"),
         ] {

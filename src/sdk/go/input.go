@@ -47,7 +47,7 @@ func readText(file string) (string, error) {
 	content, _, err = transform.Bytes(unicode.BOMOverride(unicode.UTF8.NewDecoder()), content)
 	if err != nil || bytes.IndexByte(content, 0) >= 0 {
 		return "", errors.New(
-			"it is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8 text")
+			"it is binary, like DER, or UTF-16 without a byte order mark; save it as UTF-8 text")
 	}
 	return string(content), nil
 }
@@ -72,6 +72,9 @@ func readPEM(file string) ([]byte, error) {
 		}
 	}
 	for block, rest := pem.Decode(content); block != nil; block, rest = pem.Decode(rest) {
+		if strings.HasPrefix(block.Type, "ENCRYPTED") || block.Headers["DEK-Info"] != "" {
+			return nil, errors.New("the key is encrypted; remove its passphrase with `openssl pkey`")
+		}
 		unread--
 	}
 	if unread > 0 {

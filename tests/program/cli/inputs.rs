@@ -24,7 +24,7 @@ fn utf16(text: &str) -> Vec<u8> {
 fn saved_on_windows(text: &str) -> [Vec<u8>; 3] {
     let crlf = text.replace('\n', "\r\n");
     [
-        format!("{crlf}\r\n").into(),
+        format!("{crlf} \r\n\r\n").into(),
         format!("\u{feff}{text}").into(),
         utf16(&format!("\u{feff}{crlf}")),
     ]
@@ -259,6 +259,7 @@ fn no_error_contains_a_misplaced_secret() {
         ("topic list --server 127.0.0.1:1 --ca tls/ca.crt --token", digits),
         ("topic list --token Bearer", token),
         ("topic list --server", token),
+        ("topic list --server", "ann:hunter2,x@127.0.0.1:1"),
         ("topic list --server 127.0.0.1:1 --ca", token),
         ("topic list --timeout 1ms --server", "ann:hunter2@127.0.0.1:1"),
         ("topic list --server", "amqp://ann:hunter2@127.0.0.1:1"),

@@ -131,7 +131,7 @@ def _read_text(file: File, failure: str) -> str:
         text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
         if "\0" not in text:
             return text
-        reason = "it is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8 text"
+        reason = "it is binary, like DER, or UTF-16 without a byte order mark; save it as UTF-8"
     # Outside of the handler, because the OSError contains the path, which can be a secret.
     raise InvalidArgumentError(f"{failure}: {reason}")
 
