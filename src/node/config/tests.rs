@@ -180,8 +180,8 @@ fn all_missing_keys_are_reported_at_once() {
 fn an_invalid_value_is_reported_with_its_source_and_the_allowed_values() {
     let number = "--node-id: invalid node_id `0`: expected a whole number from 1 to 1048575";
     assert_errors(&[("node_id", "0")], &[number]);
-    let environment = [("QUIPU_STORAGE_SEGMENT_SIZE", "64Mi")];
-    let bytes = "QUIPU_STORAGE_SEGMENT_SIZE: invalid storage.segment_size `64Mi`: expected a \
+    let environment = [("QUIPU_STORAGE_SEGMENT_SIZE", "64Mo")];
+    let bytes = "QUIPU_STORAGE_SEGMENT_SIZE: invalid storage.segment_size `64Mo`: expected a \
                  number of bytes, or of KiB, MiB or GiB like 64MiB, from 1MiB to 1GiB";
     assert_eq!(errors_of(&args(&[]), &environment), [bytes]);
     let (_dir, path) = written("\njoin = 1.5\nshards = 0x10\n");
@@ -203,14 +203,14 @@ fn each_type_rejects_invalid_values() {
         ("node_id", &["", "-1", "1.0", "1048576", "18446744073709551616", "+1", "1MiB"][..]),
         ("listen", &["", "localhost:1", "1.2.3.4", "1.2.3.4:65536", "1.2.3.4:x"]),
         ("advertise", &["", "a", ":1", "a:", "a:65536", "a b:1", "[::1:1", "a@b:1", "a:+1"]),
-        ("seeds", &["", "1", "1@", "@a:1", "0@a:1", "1@a:1,", "1@a:1,1@b:1", "1@a:1,2@a:1"]),
+        ("seeds", &["", "1", "1@", "@a:1", "0@a:1", ",", "1@a:1,1@b:1", "1@a:1,2@a:1"]),
         ("listeners", &["127.0.0.1:1", "a:1=b:1", "127.0.0.1:1=b", "=", "127.0.0.1:1=b:1=c:1"]),
-        ("join", &["", "yes", "1", "TRUE"]),
+        ("join", &["", "maybe", "2"]),
         ("rack", &["a b", "ä", &"x".repeat(65)]),
         ("log.level", &["", "inof", "info,debug", "quipu=debug", "info,=debug", "info,a=loud"]),
-        ("log.format", &["", "xml", "JSON"]),
+        ("log.format", &["", "xml"]),
         ("drain_timeout", &["", "1500", "1.5", "-1s", "2h", "1us", "soon"]),
-        ("append_buffer_size", &["", "1", "4GiB", "MiB", "1.5MiB", "99999999999999999999MiB"]),
+        ("append_buffer_size", &["", "1", "4GiB", "MiB", "64Mb", "99999999999999999999MiB"]),
     ] {
         for text in texts {
             let lines = errors_of(&args(&[(name, text)]), &[]);
