@@ -158,7 +158,11 @@ async fn attempt<Q, A, H, T>(
     let mut local = Vec::new();
     let mut remote: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
     for (n, open) in all.iter_mut().enumerate().filter(|(_, open)| open.is_open()) {
-        match context.route_for_groups(open.log, open.hint) {
+        let route = match open.kind {
+            Kind::Query => context.route_for_progress(open.log, open.hint),
+            Kind::Once | Kind::Command => context.route_for_groups(open.log, open.hint),
+        };
+        match route {
             Route::Local(handle) => local.push((n, here(handle, open.question.clone()))),
             Route::Remote(node) if call.may_forward => remote.entry(node).or_default().push(n),
             Route::Remote(_) | Route::Unknown => open.take(Err(context.not_leader(open.log))),

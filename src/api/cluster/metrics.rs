@@ -5,7 +5,7 @@ use quipu_protocol::types::NodeId;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::context::lookup::find_group;
+use crate::context::lookup::find_described_group;
 use crate::limits::RESPONSE_BYTES_MAX;
 use crate::peer::RequestContext;
 use crate::{Context, Error, Freshness};
@@ -35,8 +35,11 @@ pub async fn get(
     }
     if let Some(name) = history_of_group {
         // The samples have the lag of the named group. An empty name means all groups.
-        let group =
-            if name.is_empty() { None } else { Some(find_group(context, name).await?.1.id) };
+        let group = if name.is_empty() {
+            None
+        } else {
+            Some(find_described_group(context, name).await?.1.id)
+        };
         let history = context.measured().history().samples(Instant::now(), group);
         return Ok(api::GetMetricsResponse { text: String::new(), history });
     }

@@ -280,3 +280,17 @@ pub(crate) async fn find_group(
     };
     context.find_newest(find).await
 }
+
+/// Like [`find_group`], for a call that only describes the group, which a standby serves too.
+pub(crate) async fn find_described_group(
+    context: &Context,
+    name: &str,
+) -> Result<(Arc<State>, Arc<Group>), Error> {
+    let state = context.local_state()?;
+    if !state.pair().is_standby() {
+        return find_group(context, name).await;
+    }
+    let group = state.defined_groups().named(name).cloned();
+    let group = group.ok_or_else(|| Rejection::UnknownGroup(name.to_owned()))?;
+    Ok((state, group))
+}

@@ -47,7 +47,7 @@ use tokio::sync::{Mutex, MutexGuard, RwLock};
 use tokio::time::{Instant, sleep};
 
 use self::balancer::BalancerChecks;
-use self::freshness::Confirmations;
+use self::freshness::{Confirmations, Freshness};
 use self::key_orders::KeyOrders;
 use self::measurements::Measured;
 use self::obstacle::Obstacles;
@@ -521,6 +521,32 @@ impl Context {
             route
         } else {
             Route::Unknown
+        }
+    }
+
+    /// Like [`Self::route_for_groups`], for a request that only reads, which a standby serves too.
+    /// The leader reads through [`Self::progress_in`].
+    pub(crate) fn route_for_progress(&self, log: LogId, hint: Option<NodeId>) -> Route {
+        if self.node().state().pair().is_standby() {
+            self.route(log, hint)
+        } else {
+            self.route_for_groups(log, hint)
+        }
+    }
+
+    /// Returns the handle that shows the progress of groups in a partition that this node leads. In
+    /// a standby, that is the progress which it has copied.
+    pub(crate) async fn progress_in(&self, handle: Handle) -> Result<Handle, Error> {
+        // DURABILITY: the request may come from a node that knows of a takeover already. Its
+        // members must get the offsets that the partition adopts, and not these.
+        if self.node().state().pair().is_standby()
+            && self.state(Freshness::Linearizable).await?.pair().is_standby()
+        {
+            return Ok(handle.of_origin());
+        }
+        match self.route_for_groups(handle.log(), None) {
+            Route::Local(handle) => Ok(handle),
+            Route::Remote(_) | Route::Unknown => Err(self.not_leader(handle.log())),
         }
     }
 

@@ -25,7 +25,7 @@ use super::{offsets, webhook};
 use crate::access::View;
 use crate::commands::execute;
 use crate::context::lookup::PartitionRef;
-use crate::context::lookup::find_group;
+use crate::context::lookup::{find_described_group, find_group};
 use crate::context::measurements;
 use crate::exchange::publish::KEY_BYTES_MAX;
 use crate::names::shown_route;
@@ -316,15 +316,7 @@ pub async fn describe(
     request: api::DescribeGroupRequest,
     call: RequestContext,
 ) -> Result<api::DescribeGroupResponse, Error> {
-    let state = context.local_state()?;
-    if state.pair().is_standby() {
-        // The group does not run here, so it has neither members nor progress.
-        let group = state.defined_groups().named(&request.group);
-        let group = group.ok_or_else(|| Rejection::UnknownGroup(request.group.clone()))?;
-        let (group, next_page_token) = shown(&state, group, &request.page_token)?;
-        return Ok(api::DescribeGroupResponse { group: Some(group), next_page_token });
-    }
-    let (state, group) = find_group(context, &request.group).await?;
+    let (state, group) = find_described_group(context, &request.group).await?;
     let (mut described, next_page_token) = shown(&state, &group, &request.page_token)?;
     // The consumers of a queue have no partitions, and so no lag of their own.
     if !described.members.is_empty() && !group.mode().is_queue() {

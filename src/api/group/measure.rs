@@ -108,7 +108,7 @@ async fn measure_lags(context: &Context, progress: &mut Progress) -> Vec<GroupLa
     let node = context.node();
     let state = node.state();
     let former = std::mem::take(progress);
-    if state.groups().iter().len() == 0 {
+    if state.defined_groups().iter().len() == 0 {
         return Vec::new();
     }
     let mut lags: HashMap<Id, GroupLag> = HashMap::new();
@@ -122,10 +122,12 @@ async fn measure_lags(context: &Context, progress: &mut Progress) -> Vec<GroupLa
             continue;
         }
         let known = readers_by_topic.entry(topic.id);
-        let readers = known.or_insert_with(|| readers(&state, topic).collect());
+        let groups = state.defined_groups().iter();
+        let readers = known.or_insert_with(|| groups.filter(|it| reads(it, topic)).collect());
         if readers.is_empty() {
             continue;
         }
+        let handle = if state.pair().is_standby() { handle.of_origin() } else { handle };
         let skips = handle.skips().await.unwrap_or_default();
         let positions = handle.group_positions().await.unwrap_or_default();
         let offsets =

@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::run_valid;
 use crate::commands::{execute, execute_in_generation, fence, raise_generations};
-use crate::context::lookup::{PartitionRef, find_group};
+use crate::context::lookup::{PartitionRef, find_described_group, find_group};
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
 use crate::progress::lag;
@@ -285,7 +285,7 @@ pub async fn fetch(
     request: api::FetchOffsetsRequest,
     call: RequestContext,
 ) -> Result<api::FetchOffsetsResponse, Error> {
-    let (state, group) = find_group(context, &request.group).await?;
+    let (state, group) = find_described_group(context, &request.group).await?;
     let partitions = partitions::named(&state, &group, &request.topics)?;
     let (partitions, after_page) =
         page_of(partitions, &request.page_token, page_size(request.page_size))?;

@@ -60,6 +60,7 @@ async fn inspect_with(
     call: RequestContext,
 ) -> Vec<Result<GroupOffset, Error>> {
     let local = |handle: Handle, start| async move {
+        let handle = context.progress_in(handle).await?;
         inspect_local(context, &handle, group, start, confirmation).await
     };
     let remote = |node, logs| inspect_remote(context, node, group, logs, confirmation, call);

@@ -15,9 +15,10 @@ use super::declared::check_not_exclusive;
 use super::expiry::{Expiry, find_expired};
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
-use super::receive::queue_named;
+use super::receive::as_queue;
 use super::{content, length, settle};
 use crate::commands::{execute, execute_one};
+use crate::context::lookup::find_described_group;
 use crate::peer::RequestContext;
 use crate::progress::partitions::{self, GroupPartition};
 use crate::receipt::Receipt;
@@ -53,7 +54,7 @@ impl Selection {
         filter: Option<api::FailedRecordFilter>,
     ) -> Result<Self, Error> {
         let filter = filter.ok_or_else(|| Error::field("filter", "given"))?;
-        let queue = queue_named(context, &filter.group).await?;
+        let queue = as_queue(find_described_group(context, &filter.group).await?.1)?;
         check_not_exclusive(&queue)?;
         let state = context.local_state()?;
         let partitions = if filter.topic.is_empty() {

@@ -46,8 +46,8 @@ pub(super) async fn ask(
     let attempt = |hint| {
         let request = request.clone();
         async move {
-            match context.route_for_groups(log, hint) {
-                Route::Local(handle) => list_here(&handle, queue, request).await,
+            match context.route_for_progress(log, hint) {
+                Route::Local(handle) => list_here(context, handle, queue, request).await,
                 Route::Remote(node) if call.may_forward => {
                     Ok(forward(context.channel(node)?, request, call).await?)
                 }
@@ -61,10 +61,12 @@ pub(super) async fn ask(
 /// Lists up to `COUNT_MAX` open records from the replica on this node, after a quorum has confirmed
 /// that the replica leads. Also returns the cursor: the first offset that the queue has not passed.
 async fn list_here(
-    handle: &Handle,
+    context: &Context,
+    handle: Handle,
     queue: GroupId,
     request: ListOpenRequest,
 ) -> Result<ListOpenResponse, Error> {
+    let handle = context.progress_in(handle).await?;
     // A new leader may not have applied the last commands of the previous one yet.
     handle.read_index().await?;
     let count_max = request.count_max.min(COUNT_MAX);
@@ -149,8 +151,8 @@ pub async fn serve(
     _: RequestContext,
 ) -> Result<ListOpenResponse, Error> {
     let log = LogId::of(request.log_id);
-    let Route::Local(handle) = context.route_for_groups(log, None) else {
+    let Route::Local(handle) = context.route_for_progress(log, None) else {
         return Err(context.not_leader(log));
     };
-    list_here(&handle, request.group_id.unwrap_or_default(), request).await
+    list_here(context, handle, request.group_id.unwrap_or_default(), request).await
 }

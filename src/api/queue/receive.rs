@@ -402,10 +402,15 @@ pub(super) fn lease_ms(requested: u64) -> Result<u64, Error> {
 /// Finds a queue in the metadata of this node, or in the newest metadata.
 pub(super) async fn queue_named(context: &Context, name: &str) -> Result<Arc<Group>, Error> {
     let known = context.local_state()?.groups().named(name).cloned();
-    let group = match known {
-        Some(group) => group,
-        None => find_group(context, name).await?.1,
-    };
+    match known {
+        Some(group) => as_queue(group),
+        None => as_queue(find_group(context, name).await?.1),
+    }
+}
+
+/// Fails unless a group is a queue.
+pub(super) fn as_queue(group: Arc<Group>) -> Result<Arc<Group>, Error> {
+    let name = &group.name;
     match group.mode() {
         Mode::Queue | Mode::KeyedQueue => Ok(group),
         Mode::Ordered | Mode::Classic | Mode::Link => Err(Error::WrongGroupMode(format!(

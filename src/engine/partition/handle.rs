@@ -51,6 +51,8 @@ pub struct Handle {
     replica: ReplicaHandle,
     budget: AppendBudget,
     outcomes: Arc<Outcomes>,
+    /// See [`Self::of_origin`].
+    reads_origin: bool,
 }
 
 /// Memory budget for waiting appends, with a separate one for mirrors of other clusters. Clones
@@ -225,7 +227,13 @@ impl Handle {
         replica: ReplicaHandle,
         budget: AppendBudget,
     ) -> Self {
-        Self { group, shard_pool, replica, budget, outcomes: Arc::default() }
+        Self { group, shard_pool, replica, budget, outcomes: Arc::default(), reads_origin: false }
+    }
+
+    /// Returns a handle that reads the state which a mirror has copied, such as the offsets of its
+    /// origin's groups, instead of the mirror's own.
+    pub fn of_origin(self) -> Self {
+        Self { reads_origin: true, ..self }
     }
 
     /// Returns the id of the partition's log.
@@ -425,11 +433,16 @@ impl Handle {
         read: impl FnOnce(&State, LeaderTime) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let group = self.group;
+        let reads_origin = self.reads_origin;
         let wall_ms = self.shard_pool.clock().wall_ms();
         let read = move |shard: &Shard<Replica>| {
             let epoch = shard.group(group)?.term();
             let time = LeaderTime { epoch, monotonic_ms: shard.stepped_ms(), wall_ms };
-            Some(read(shard.machine(group)?.state(), time))
+            let mut state = shard.machine(group)?.state();
+            while reads_origin && let Some(mirror) = state.mirror() {
+                state = mirror.state();
+            }
+            Some(read(state, time))
         };
         let result = self.shard_pool.read(group, read)?;
         let result = self.shard_pool.response(group, result).await.ok_or(RequestError::Unknown)?;
