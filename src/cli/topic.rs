@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quipu_api::topic_settings::{SETTINGS, Settings};
 use quipu_client::{Client, ErrorReason};
+use quipu_engine::cluster::command::SET_ASIDE_PREFIX;
 use quipu_protocol::proto::v1::{
     CreateTopicRequest, Partition, Topic, TopicSummary, UnavailableReason, UnavailableReplica,
 };
@@ -185,6 +186,12 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::Create(create) => create.run(client, output).await,
         Subcommand::List { prefix, sort } => {
             let mut topics = client.list_topics(prefix).await?;
+            if prefix.is_empty() {
+                // Applications do not see these topics, but the operator must.
+                topics.extend(client.list_topics(SET_ASIDE_PREFIX).await?);
+                topics.sort_by(|a, b| a.name.cmp(&b.name));
+                topics.dedup_by(|a, b| a.name == b.name);
+            }
             if *sort == Order::Size {
                 topics.sort_by_key(|topic| Reverse(topic.size_bytes));
             }

@@ -227,6 +227,8 @@ fn cluster_operations(client: &Client, are_wanted: bool) -> i32 {
 /// Leaves out the internal topics and those of exclusive queues, for a client that asks for all
 /// topics. A consumer with a pattern would fail on them.
 fn listed<'a>(topics: impl Iterator<Item = &'a Topic>) -> impl Iterator<Item = &'a Topic> {
+    // A subscription with a pattern would read the topics that are set aside.
+    let topics = topics.filter(|topic| topic.set_aside.is_none());
     topics.filter(|topic| !convert::is_internal(&topic.name) && !topic.config.is_temporary)
 }
 

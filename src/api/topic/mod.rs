@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterTopic, CLEANUP_POLICY, CommandKind, CreateTopic,
-    DeleteTopic, Id, NodeState, Partition, PartitionAddition, Placement, Topic, is_compacted,
-    log_of,
+    DeleteTopic, Id, NodeState, Partition, PartitionAddition, Placement, SET_ASIDE_PREFIX, Topic,
+    is_compacted, log_of,
 };
 use quipu_engine::cluster::{
     PARTITIONS_MAX, REPLICAS_MAX, Rejection, State, TOPIC_PARTITIONS_MAX, placement,
@@ -272,6 +272,10 @@ pub async fn list(
         }
         if convert::is_internal(&topic.name) && !lists_internal {
             // Only a client that asks for internal topics by their prefix gets them.
+            continue;
+        }
+        if topic.set_aside.is_some() && !request.prefix.starts_with(SET_ASIDE_PREFIX) {
+            // An application that reads all listed topics would process its records again.
             continue;
         }
         if !view.has_topic(&topic.name) {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use quipu_client::Client;
+use quipu_engine::cluster::command::{INTERNAL_PREFIX, SET_ASIDE_PREFIX};
 use quipu_protocol::proto::v1::{NodeState, RebalanceAction, RebalanceRequest};
 use quipu_protocol::types::parse_size;
 use quipu_protocol::types::text::node_names;
@@ -62,7 +63,7 @@ async fn shrink(args: &Args, client: &Client) -> anyhow::Result<Vec<u64>> {
     }
     // The cluster checks only one node at a time. It would remove some nodes, and then refuse the
     // next one.
-    for prefix in ["", "__quipu."] {
+    for prefix in ["", INTERNAL_PREFIX, SET_ASIDE_PREFIX] {
         for topic in client.list_topics(prefix).await? {
             anyhow::ensure!(
                 topic.replication_factor as usize <= staying.len(),

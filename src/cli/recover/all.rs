@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use futures_util::{StreamExt as _, stream};
 use quipu_client::Client;
+use quipu_engine::cluster::command::SET_ASIDE_PREFIX;
 use quipu_engine::partition::TRANSACTIONS_TOPIC;
 use quipu_protocol::proto::v1::RecoverPartitionRequest;
 use serde::Serialize;
@@ -35,8 +36,11 @@ struct Partition {
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     let mut offline = Vec::new();
-    let internal = client.list_topics(TRANSACTIONS_TOPIC).await?;
-    for topic in client.list_topics("").await?.into_iter().chain(internal) {
+    let mut topics = Vec::new();
+    for prefix in ["", SET_ASIDE_PREFIX, TRANSACTIONS_TOPIC] {
+        topics.extend(client.list_topics(prefix).await?);
+    }
+    for topic in topics {
         for partition in client.describe_topic(&topic.name).await?.partitions {
             if partition.leader_id == 0 {
                 offline.push((topic.name.clone(), partition.index));

@@ -316,7 +316,7 @@ impl Consumers {
         let state = self.store.state();
         let readable = state
             .topics()
-            .filter(|topic| !topic.config.is_temporary)
+            .filter(|topic| !topic.config.is_temporary && topic.set_aside.is_none())
             .map(|topic| &topic.name)
             .filter(|topic| client.caller.has(Permission::Read, topic));
         let former = known.as_ref().and_then(|member| member.kafka.as_ref());
