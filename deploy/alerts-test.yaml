@@ -176,3 +176,14 @@ tests:
       - alertname: QuipuStandbyNotReady
         eval_time: 35m
         exp_alerts: *standby
+  - name: a standby that is not ready for another reason raises the same alert
+    interval: 1m
+    input_series:
+      - series: quipu_standby_is_ready{cluster_name="dr", instance="dr-1:7601"}
+        values: "1x9 0x9"
+    alert_rule_test:
+      - alertname: QuipuStandbyNotReady
+        eval_time: 5m
+      - alertname: QuipuStandbyNotReady
+        eval_time: 15m
+        exp_alerts: *standby

@@ -305,6 +305,7 @@ groups:
       - alert: QuipuStandbyNotReady
         expr: >-
           max by (cluster_name) (quipu_standby_lag_seconds) > 60 or max by (cluster_name) (quipu_standby_stopped) > 0
+          or min by (cluster_name) (quipu_standby_is_ready) == 0
         for: 2m
         labels:
           severity: critical

@@ -10,9 +10,10 @@ use futures_util::future::join_all;
 use quipu_client::{Client, ClientConfig};
 use quipu_protocol::proto::v1::{
     ClusterRole, ClusterStatus, DescribeStandbyRequest, DescribeStandbyResponse,
-    DetachStandbyRequest, FailoverRequest, FailoverResponse, ResyncStandbyRequest, StandbyState,
-    SwitchoverRequest,
+    DetachStandbyRequest, FailoverRequest, FailoverResponse, FencePrimaryRequest,
+    ResyncStandbyRequest, StandbyState, SwitchoverRequest,
 };
+use quipu_protocol::types::text::time;
 
 use super::api_message::ApiMessage;
 use super::confirmation::Confirmation;
@@ -51,6 +52,8 @@ enum Subcommand {
         #[command(flatten)]
         confirmation: Confirmation,
     },
+    /// Stop this primary from serving while it cannot reach the other cluster; `failover` undoes it
+    Fence(Confirmation),
     /// List, resend or discard the records that a failover has left in this cluster
     #[command(subcommand)]
     Diverged(diverged::Subcommand),
@@ -72,6 +75,7 @@ Examples:
   quipu standby status
   quipu --context dr standby switchover         planned: dr takes over from hq
   quipu --context hq standby failover           dr is lost: hq takes over
+  quipu --context dr standby fence              dr is only cut off: its clients move to hq
   quipu --context dr standby diverged list      dr is back, and has become the standby
   quipu --context dr standby diverged resend
 
@@ -84,7 +88,7 @@ JSON:
   diverged list     [DivergedTopic]
   diverged resend   {records, skipped_topics}
   diverged discard  {topics}
-  resync, detach    {}
+  other commands    {}
 Capitalized names are API messages: see proto/quipu/v1/standby.proto.";
 
 /// Runs a command in the cluster at the addresses of `config`.
@@ -108,6 +112,7 @@ pub(super) async fn run(
                 eprintln!("note: {note}");
             }
         }
+        Subcommand::Fence(confirmation) => fence(client, *confirmation, output).await?,
         Subcommand::Resync(confirmation) => resync(client, *confirmation, output).await?,
         Subcommand::Detach(confirmation) => detach(client, *confirmation, output).await?,
     }
@@ -142,7 +147,7 @@ async fn choose_cluster(
         let standbys = clusters.iter().filter(|(_, described)| is_standby(described)).count();
         let is_clear = match command {
             Subcommand::Status | Subcommand::Diverged(_) => true,
-            Subcommand::Detach(_) => false,
+            Subcommand::Fence(_) | Subcommand::Detach(_) => false,
             _ => standbys == 1,
         };
         if !is_clear {
@@ -273,8 +278,9 @@ async fn fail_over(
     }
     let next = separate_peer(&before).unwrap_or_else(|| {
         format!(
-            "When {peer} runs, it becomes the standby by itself. Then run `quipu standby diverged \
-             list` there."
+            "If applications can still reach {peer}, run `quipu standby fence` there. When it \
+             reaches {own} again, it becomes the standby by itself. Then run `quipu standby \
+             diverged list` there."
         )
     });
     let text = format!("{own} is the primary. {}\n{next}", missing(&done));
@@ -313,13 +319,13 @@ fn losses(failover: &FailoverResponse) -> String {
 fn missing(failover: &FailoverResponse) -> String {
     let pair = failover.before.clone().unwrap_or_default();
     let peer = names(&pair).1;
-    let mut text = match pair.lag_ms {
+    let mut text = match failover.copied_until_ms {
         _ if !is_standby(&pair) => {
             format!("If {peer} has taken over in the meantime, all its changes are missing.")
         }
-        Some(lag_ms) => format!(
-            "Records and changes to topics, groups and users of the last {} may be missing.",
-            duration(lag_ms.next_multiple_of(1_000).max(1_000))
+        Some(time_ms) => format!(
+            "Records and changes to topics, groups and users since {} may be missing.",
+            time(time_ms)
         ),
         None => "It is unknown how many records and other changes are missing.".to_owned(),
     };
@@ -332,6 +338,9 @@ fn missing(failover: &FailoverResponse) -> String {
             some_of(&failover.aborted_partitions)
         );
     }
+    for difference in &failover.differences {
+        text += &format!("\nApplications may fail here, because {}.", difference.what);
+    }
     text
 }
 
@@ -340,6 +349,31 @@ fn some_of(names: &[String]) -> String {
         Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
         _ => names.join(", "),
     }
+}
+
+async fn fence(
+    client: &Client,
+    confirmation: Confirmation,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let pair = describe(client).await?;
+    let (own, peer) = names(&pair);
+    let loss = async || {
+        client.call(FencePrimaryRequest { validate_only: true }).await?;
+        Ok((!is_standby(&pair)).then(|| {
+            format!(
+                "{own} will serve no applications, and disconnect them. Its records that {peer} \
+                 lacks are set aside when the two meet again."
+            )
+        }))
+    };
+    confirmation.request(loss).await?;
+    let done = client.call(FencePrimaryRequest::default()).await?;
+    let text = format!(
+        "{own} is a standby, and serves no applications. Unless {peer} has taken over already, run \
+         `quipu standby failover` there."
+    );
+    output.result(&ApiMessage::of(&done), &text)
 }
 
 async fn resync(

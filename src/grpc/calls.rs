@@ -374,6 +374,7 @@ fn dispatch(call: Call) -> Answering {
         Method::DescribeStandby => unary!(call, standby::status::describe),
         Method::Switchover => unary!(call, standby::switch_over),
         Method::Failover => unary!(call, standby::fail_over),
+        Method::FencePrimary => unary!(call, standby::fence),
         Method::ResyncStandby => unary!(call, standby::resync),
         Method::DetachStandby => unary!(call, standby::detach),
         Method::ListDiverged => unary!(call, standby::diverged::list),
@@ -383,7 +384,7 @@ fn dispatch(call: Call) -> Answering {
             let (message, _) = receive(request, MESSAGE_BYTES_MAX, &state).await?;
             let request: GetDefinitionsRequest = decode(message)?;
             caller.check(&request).await?;
-            standby::status::send_definitions(&state, request).await
+            standby::definitions::send(&state, request).await
         }),
         Method::DescribeOrigin => unary!(call, quipu_link::origin::describe),
         Method::KeepRecords => unary!(call, quipu_link::progress::keep_records),

@@ -1,9 +1,10 @@
 //! What a node remembers about the other cluster of its pair. The crate `link` maintains it.
 
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use quipu_client::Client;
+use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::LinkAccess;
 use quipu_protocol::proto::v1::ClusterStatus;
 use tokio::time::Instant;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 pub struct Peer {
     contact: Mutex<Contact>,
     client: Mutex<Option<PeerClient>>,
-    definitions: Mutex<Definitions>,
+    versions: Mutex<Versions>,
 }
 
 /// What this node has last heard from the peer.
@@ -37,11 +38,19 @@ pub struct PeerClient {
     pub client: Client,
 }
 
-/// The encoded definitions of this cluster, and their hash.
-#[derive(Debug, Clone, Default)]
-pub struct Definitions {
-    pub applied_index: u64,
-    pub bytes: Bytes,
+/// The versions of this primary's definitions from which this node computes differences.
+#[derive(Debug, Default)]
+pub struct Versions {
+    /// The last one whose digest it has computed.
+    pub digested: Option<Digested>,
+    /// The last one that it has sent to the standby.
+    pub sent: Option<Digested>,
+}
+
+/// A state, with the digest of its definitions.
+#[derive(Debug)]
+pub struct Digested {
+    pub state: Arc<State>,
     pub digest: Bytes,
 }
 
@@ -54,9 +63,8 @@ impl Peer {
         lock(&self.client)
     }
 
-    /// Returns the definitions that this cluster has last encoded for the peer.
-    pub fn definitions(&self) -> MutexGuard<'_, Definitions> {
-        lock(&self.definitions)
+    pub fn versions(&self) -> MutexGuard<'_, Versions> {
+        lock(&self.versions)
     }
 }
 

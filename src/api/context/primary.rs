@@ -55,6 +55,7 @@ impl Availability {
             | M::DescribeStandby
             | M::Switchover
             | M::Failover
+            | M::FencePrimary
             | M::ResyncStandby
             | M::DetachStandby
             | M::ListDiverged

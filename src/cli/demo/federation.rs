@@ -9,7 +9,8 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use quipu_client::{Client, ClientConfig, ConsumerConfig, Event, OffsetSpec, Record};
 use quipu_protocol::proto::v1::{
-    DescribeStandbyRequest, FailoverRequest, PartitionOffset, SwitchoverRequest,
+    DescribeStandbyRequest, FailoverRequest, PartitionOffset, ResendDivergedRequest,
+    SwitchoverRequest,
 };
 use serde::Serialize;
 use tokio::task::JoinHandle;
@@ -216,7 +217,9 @@ async fn resend_and_verify(
 
     let mut resent = 0;
     for topic in list_diverged(client).await? {
-        resend_diverged(client, &topic, &ProgressBar::hidden(), &mut resent).await?;
+        // The records of the demo may follow newer ones.
+        let request = ResendDivergedRequest { force: true, ..ResendDivergedRequest::default() };
+        resend_diverged(client, &topic, request, &ProgressBar::hidden(), &mut resent).await?;
     }
     announce(&format!("{resent} records that never reached east were resent"));
     let left_count = left_behind.len() as u64;

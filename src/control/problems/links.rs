@@ -37,6 +37,21 @@ pub(super) fn of_pair(pair: DescribeStandbyResponse) -> Vec<Finding> {
     findings
 }
 
+/// Notes a pair that depends on some of the peer's nodes. `known` is the number of their addresses.
+pub(super) fn of_addresses(pair: &DescribeStandbyResponse, known: usize) -> Option<Finding> {
+    let ClusterStatus { name, node_count, .. } = pair.peer.as_ref()?;
+    // While the peer works, a majority of its nodes runs, and so at least one of these.
+    if known > *node_count as usize / 2 {
+        return None;
+    }
+    let what = format!(
+        "this cluster reaches only {known} of the {node_count} nodes of {name}, and loses contact \
+         if those fail"
+    );
+    let remedy = "add the other nodes to standby.peer, unless its addresses lead to all of them";
+    Some(Finding::note("standby", what, remedy))
+}
+
 /// Returns the findings of one link: an origin that does not answer, a pause or a long lag, and
 /// then missed records, topics without a mirror, and partitions whose mirror has failed.
 fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {

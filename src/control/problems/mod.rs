@@ -29,6 +29,7 @@ use quipu_api::peer::RequestContext;
 use quipu_api::shared::Shared;
 use quipu_api::topic::describe::describe_partition;
 use quipu_api::{Context, Error, transaction};
+use quipu_engine::cluster::command::PairRole;
 use quipu_engine::cluster::{HealthInputs, State, Unavailable};
 use quipu_engine::group::{Group, Mode, subscription};
 use quipu_link::describe::describe_links;
@@ -63,6 +64,8 @@ const OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Found {
     inputs: Inputs,
     health: Health,
+    /// True for a primary that does not serve, because its standby may have taken over.
+    is_unconfirmed: bool,
     findings: Vec<api::Finding>,
 }
 
@@ -119,7 +122,9 @@ pub async fn find(
     view.limit_problems(&mut findings);
     let problems = findings.iter().filter(|finding| finding.is_problem).count() as u64;
     let ok = found.health.is_good && problems == 0;
-    let summary = if found.health.is_good && !ok {
+    let summary = if found.health.is_good && found.is_unconfirmed {
+        "The cluster serves no applications.".to_owned()
+    } else if found.health.is_good && !ok {
         format!("The cluster works, but has {}.", count(problems, "problem"))
     } else {
         found.health.summary.clone()
@@ -148,7 +153,10 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     findings.extend(partitions::of_crashed_majority(&state, &reports));
     findings.extend(state.topics().flat_map(settings::check));
     findings.extend(links::check(&links));
-    findings.extend(links::of_pair(pair?));
+    let pair = pair?;
+    let is_unconfirmed = !pair.is_serving && state.pair().role() == PairRole::Primary;
+    findings.extend(links::of_addresses(&pair, state.peer_addresses().len()));
+    findings.extend(links::of_pair(pair));
     findings.extend(groups::check(state.groups()));
     findings.extend(of_offsets(context, &state, call).await?);
     let all = View::complete(state.clone());
@@ -165,6 +173,7 @@ async fn search(context: &Context, call: RequestContext) -> Result<Found, Error>
     Ok(Found {
         inputs: inputs(context),
         health: Health::of(&cluster),
+        is_unconfirmed,
         findings: Finding::merge(findings),
     })
 }

@@ -13,6 +13,7 @@ pub use quipu_protocol::types::Id;
 use quipu_protocol::types::{Level, NodeId, ReplicaId};
 
 pub use super::bucket::{Bucket, FinishPartitions, FinishRestore, RestoreTopic, SetBucket};
+pub use super::definitions::{Definitions, Difference, SharedTopic};
 pub use super::exchanges::{
     Binding, DeleteExchange, Exchange, ExchangeKind, Routes, SetBinding, Topology,
 };
@@ -20,10 +21,10 @@ pub use super::links::{Gap, Link, LinkAccess};
 pub use super::pair::{ChangePair, Meeting, Pair, PairEvent, PairRole, Peer, Switchover, TakeOver};
 pub use super::queues::CreateQueue;
 pub use super::role::{OriginTopic, RoleState, Stage, TopicRole};
-pub use super::sync::{
-    Change, ChangeKind, Definitions, NoteResent, Place, SET_ASIDE_PREFIX, SetAside, SetTopicAside,
-    SharedTopic, SyncError, SyncTarget, Synchronize, Unsent,
+pub use super::set_aside::{
+    NoteResent, Resending, ResentRecord, SET_ASIDE_PREFIX, SetAside, SetTopicAside, Unsent,
 };
+pub use super::sync::{Change, ChangeKind, Place, SyncError, SyncTarget, Synchronize};
 pub use super::timeline::RecordTime;
 use super::timeline::Timeline;
 pub(crate) use super::topic::root_of;
@@ -526,6 +527,7 @@ const ADDITIONS: &[(Level, Addition)] = &[
     (Level::SECOND, has_used_name),
     (Level::SECOND, changes_offset_lifetime),
     (Level::SECOND, removes_redrive_policy),
+    (Level::SECOND, has_details_of_divergence),
 ];
 
 fn changes_offset_lifetime(command: &CommandKind) -> bool {
@@ -569,6 +571,18 @@ fn has_processing_timeout(command: &CommandKind) -> bool {
 fn has_used_name(command: &CommandKind) -> bool {
     let CommandKind::Synchronize(sync) = command else { return false };
     sync.changes.iter().any(|change| matches!(change.kind, Some(ChangeKind::SetUsedName(_))))
+}
+
+fn has_details_of_divergence(command: &CommandKind) -> bool {
+    match command {
+        CommandKind::NoteResent(note) => {
+            note.after.iter().chain([&note.before]).any(|unsent| unsent.resending.is_some())
+        }
+        CommandKind::Synchronize(sync) => sync.changes.iter().any(
+            |change| matches!(&change.kind, Some(ChangeKind::SetAside(set)) if set.is_deleted),
+        ),
+        _ => false,
+    }
 }
 
 fn removes_redrive_policy(command: &CommandKind) -> bool {

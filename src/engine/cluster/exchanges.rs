@@ -482,6 +482,29 @@ impl Exchanges {
         Ok(0)
     }
 
+    /// Returns true if neither has changed since one was cloned from the other.
+    pub(super) fn is_clone_of(&self, other: &Self) -> bool {
+        self.by_name.ptr_eq(&other.by_name) && self.by_source.ptr_eq(&other.by_source)
+    }
+
+    /// Returns the exchanges and bindings that `other` lacks, or has with other settings.
+    pub(super) fn without(&self, other: &Self) -> Topology {
+        let exchanges = self.by_name.values().filter(|it| other.by_name.get(&it.name) != Some(it));
+        // Both sets are sorted, so one pass over them suffices.
+        let mut others = other.by_source.iter().peekable();
+        let mut bindings = Vec::new();
+        for binding in &self.by_source {
+            if others.next_if_eq(&binding).is_some() {
+                continue;
+            }
+            while others.next_if(|other| *other < binding).is_some() {}
+            if others.next_if_eq(&binding).is_none() {
+                bindings.push(binding.clone());
+            }
+        }
+        Topology { exchanges: exchanges.cloned().collect(), bindings }
+    }
+
     /// Removes the bindings to a deleted queue.
     pub(super) fn forget_queue(&mut self, queue: &str) {
         self.unbind(self.bindings_to(queue, false));

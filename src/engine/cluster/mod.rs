@@ -22,7 +22,7 @@
 //! | registry | `registry` | replicas that run on this node |
 //! | mirrors | `mirrors` | the state of the mirrors of other clusters' topics that this node runs |
 //! | links | `links` | the effect of commands for links to other clusters |
-//! | standby | `pair`, `sync` | the roles of a pair, and what its clusters share; no I/O |
+//! | standby | `pair`, `definitions`, `sync`, `set_aside` | what a pair's clusters store; no I/O |
 //! | roles | `role` | which cluster accepts the records of a topic; no I/O |
 //! | rounds | `rounds` | the times of periodic work |
 //! | node | `node` | the interface for the server |
@@ -33,6 +33,7 @@ pub mod bucket;
 mod clocks;
 pub mod command;
 mod compaction;
+mod definitions;
 mod directories;
 mod duplicates;
 mod error;
@@ -51,6 +52,7 @@ mod registry;
 mod reports;
 mod role;
 mod rounds;
+mod set_aside;
 mod state;
 mod sync;
 #[cfg(test)]

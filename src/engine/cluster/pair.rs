@@ -12,8 +12,8 @@
 //!     └───────────── TakeOver ────────────┘
 //! ```
 //!
-//! After a failover, the former primary yields without a seal. The crate `link` decides when each
-//! event happens.
+//! After a failover or a fence, the former primary yields without a seal. The crate `link` decides
+//! when each event happens.
 //!
 //! # Invariants
 //! * Only a primary changes definitions or members: see [`State::check_fence`].
@@ -23,8 +23,9 @@
 //!   that no task expires a queue or calls a webhook there.
 
 use prost::{Enumeration, Message};
+use quipu_protocol::types::Level;
 
-use super::command::{CommandKind, Id, Node, OriginTopic, RoleState, Stage, Topic};
+use super::command::{CommandKind, Id, Node, OriginTopic, RoleState, Stage, Topic, topic_number};
 use super::error::Rejection;
 use super::state::{CommandResult, State};
 use crate::group::{DeleteGroup, Group, GroupKind, Start, StartOffset, link_group_name};
@@ -83,6 +84,11 @@ pub struct Pair {
     /// True after a restore from the bucket, until the peer has answered.
     #[prost(bool, tag = "13")]
     pub is_restored: bool,
+    /// At its last failover, this cluster knew the peer's topics with lower
+    /// [numbers](super::command::topic_number). If it lacks one of them, it has deleted that topic.
+    /// From level 4.
+    #[prost(uint64, tag = "14")]
+    pub copied_below: u64,
 }
 
 /// The other cluster of a pair, as it has last described itself.
@@ -92,7 +98,7 @@ pub struct Peer {
     pub cluster: Id,
     #[prost(string, tag = "2")]
     pub name: String,
-    /// The addresses at which it has answered.
+    /// The addresses at which it has answered: see [`State::peer_addresses`].
     #[prost(string, repeated, tag = "3")]
     pub addresses: Vec<String>,
     /// See [`State::skips_max`].
@@ -145,7 +151,7 @@ pub enum PairEvent {
     #[prost(uint64, tag = "6")]
     Yield(u64),
     /// This cluster becomes the standby of a primary that may lack some of its records: after a
-    /// failover of the peer, or because the operator resynchronizes a stopped standby.
+    /// failover of the peer, or because the operator fences a primary or resynchronizes a standby.
     #[prost(message, tag = "7")]
     Follow(Meeting),
     #[prost(message, tag = "8")]
@@ -199,6 +205,9 @@ impl Pair {
     }
 
     fn meet(&mut self, meeting: &Meeting) {
+        if self.peer.as_ref().is_some_and(|known| known.cluster != meeting.peer.cluster) {
+            self.copied_below = 0;
+        }
         self.id = Some(meeting.id);
         self.peer = Some(meeting.peer.clone());
         self.epoch = meeting.epoch;
@@ -220,16 +229,25 @@ impl State {
         &self.pair
     }
 
-    /// Returns the addresses of the pair's other cluster: those in the nodes' settings, or else the
-    /// last known ones.
-    pub fn peer_addresses(&self) -> Vec<String> {
+    /// Returns the addresses in the setting `standby.peer` of all nodes, sorted.
+    pub fn configured_peer_addresses(&self) -> Vec<String> {
         let mut addresses: Vec<_> =
             self.nodes().flat_map(|node| &node.standby_peer).cloned().collect();
         addresses.sort();
         addresses.dedup();
+        addresses
+    }
+
+    /// Returns the addresses of the pair's other cluster, with those that this one has learned.
+    /// After the setting has gained an address, only the setting counts, because it may name
+    /// another cluster.
+    pub fn peer_addresses(&self) -> Vec<String> {
+        let configured = self.configured_peer_addresses();
         match &self.pair.peer {
-            Some(peer) if addresses.is_empty() => peer.addresses.clone(),
-            _ => addresses,
+            Some(peer) if configured.iter().all(|it| peer.addresses.contains(it)) => {
+                peer.addresses.clone()
+            }
+            _ => configured,
         }
     }
 
@@ -391,6 +409,9 @@ impl State {
         {
             self.topics.remove(&coordinators);
         }
+        if skips > 0 && self.level >= Level::SECOND {
+            self.note_copied_topics();
+        }
         self.pair.begin_role(PairRole::Primary);
         self.pair.id = Some(id);
         self.pair.epoch = epoch;
@@ -407,6 +428,17 @@ impl State {
             for id in self.shared_topic_ids() {
                 self.skip_to(id, total);
             }
+        }
+    }
+
+    /// Sets [`Pair::copied_below`]. A standby receives topics in the order of their numbers.
+    fn note_copied_topics(&mut self) {
+        let copied = self.topics().filter_map(|topic| topic.origin()?.topic);
+        let last = copied.map(topic_number).max();
+        if self.pair.is_incomplete {
+            self.pair.copied_below = 0;
+        } else if let Some(last) = last {
+            self.pair.copied_below = last + 1;
         }
     }
 

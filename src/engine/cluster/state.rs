@@ -757,6 +757,7 @@ impl State {
         }
         self.groups.forget_topic(id, &topic.name);
         self.note_used_name(&topic);
+        self.note_root_deleted(topic.root);
         self.gaps.retain(|(topic, _), _| *topic != id);
         Ok(0)
     }

@@ -1,8 +1,5 @@
-//! The definitions that a primary shares with its standby, and the commands that replace the
-//! standby's with them.
-//!
-//! The two clusters number their topics independently, so definitions name each topic by its
-//! [root](Topic::root). Nodes, placement, members, and exclusive and auto-delete queues stay local.
+//! The commands that replace the [definitions](super::definitions) of a standby with those of its
+//! primary.
 //!
 //! # Invariants
 //! * A standby deletes a topic only if the primary has had all of its records. Otherwise, the topic
@@ -10,72 +7,21 @@
 //! * A group is removed before its topics, and created after them, so that a failover in the middle
 //!   of a synchronization finds no group without its topics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use prost::Message;
-use quipu_protocol::types::{Level, NAME_BYTES_MAX};
 use uuid::Uuid;
 
 use super::command::{
-    Binding, CLEANUP_POLICY, CreateTopic, Exchange, Id, OriginTopic, Partition, PartitionAddition,
-    Placement, RoleState, Stage, Topic, TopicConfig, TopicRole, Topology, User,
+    Binding, CreateTopic, Definitions, Exchange, Id, OriginTopic, Partition, Placement, RoleState,
+    SetTopicAside, SharedTopic, Stage, Topic, TopicRole, Topology, User, topic_number,
 };
 use super::error::Rejection;
 use super::metadata::COMMAND_BYTES_MAX;
 use super::placement::PlacementError;
 use super::state::{CommandResult, State, unknown};
-use super::timeline::ClockJump;
 use super::used_names::UsedName;
 use crate::group::{DeleteGroup, Group, StoredGroup};
-
-/// The beginning of the names of topics that are set aside.
-pub const SET_ASIDE_PREFIX: &str = "__diverged.";
-
-/// Everything that a standby copies from the metadata of its primary.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Definitions {
-    #[prost(message, repeated, tag = "1")]
-    pub topics: Vec<SharedTopic>,
-    /// Their start offsets name the roots of topics.
-    #[prost(message, repeated, tag = "2")]
-    pub groups: Vec<StoredGroup>,
-    #[prost(message, required, tag = "3")]
-    pub topology: Topology,
-    #[prost(message, repeated, tag = "4")]
-    pub users: Vec<User>,
-    /// See [`Checkpoint::used_names`](super::command::Checkpoint::used_names).
-    #[prost(btree_map = "string, uint64", tag = "5")]
-    pub used_names: BTreeMap<String, u64>,
-}
-
-/// The fields of a [`Topic`] that both clusters share.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct SharedTopic {
-    #[prost(message, required, tag = "1")]
-    pub root: Id,
-    /// The id in the primary, which names the logs that the standby copies.
-    #[prost(message, optional, tag = "2")]
-    pub primary_id: Option<Id>,
-    #[prost(string, tag = "3")]
-    pub name: String,
-    #[prost(uint32, tag = "4")]
-    pub partition_count: u32,
-    #[prost(message, required, tag = "5")]
-    pub config: TopicConfig,
-    #[prost(btree_map = "string, string", tag = "6")]
-    pub settings: BTreeMap<String, String>,
-    #[prost(message, repeated, tag = "7")]
-    pub additions: Vec<PartitionAddition>,
-    #[prost(message, optional, tag = "8")]
-    pub downtime: Option<ClockJump>,
-    #[prost(message, optional, tag = "9")]
-    pub owner: Option<Id>,
-    /// The number of replicas in the primary. The standby uses it only for new partitions.
-    #[prost(uint32, tag = "10")]
-    pub replicas: u32,
-    #[prost(bool, tag = "11")]
-    pub has_default_replicas: bool,
-}
 
 /// Changes the definitions of a standby, if its pair still has this version.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -151,62 +97,6 @@ pub struct PutTopic {
     pub added: Vec<Placement>,
 }
 
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct SetTopicAside {
-    #[prost(message, required, tag = "1")]
-    pub id: Id,
-    /// For each partition that has diverged, the first offset that the primary may lack.
-    #[prost(btree_map = "uint32, uint64", tag = "2")]
-    pub offsets: BTreeMap<u32, u64>,
-    /// True if the primary lacks the whole topic.
-    #[prost(bool, tag = "3")]
-    pub is_unknown: bool,
-}
-
-/// The past of a topic that is set aside.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct SetAside {
-    /// The former name, root and owner.
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(message, required, tag = "2")]
-    pub root: Id,
-    #[prost(message, optional, tag = "3")]
-    pub owner: Option<Id>,
-    /// The partitions with records that have not reached the primary yet.
-    #[prost(btree_map = "uint32, message", tag = "4")]
-    pub diverged: BTreeMap<u32, Unsent>,
-    /// True once this cluster has all other records in a new mirror of the primary's topic, or if
-    /// the primary has no such topic.
-    #[prost(bool, tag = "5")]
-    pub is_replaced: bool,
-}
-
-/// The records of a partition that the primary lacks.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Unsent {
-    /// The offset of the first one.
-    #[prost(uint64, tag = "1")]
-    pub offset: u64,
-    /// The number of records that were resent so far.
-    #[prost(uint64, tag = "2")]
-    pub resent: u64,
-}
-
-/// Records the progress of resending a partition of a topic that is set aside.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct NoteResent {
-    #[prost(message, required, tag = "1")]
-    pub topic: Id,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    #[prost(message, required, tag = "3")]
-    pub before: Unsent,
-    /// Missing if no record is left.
-    #[prost(message, optional, tag = "4")]
-    pub after: Option<Unsent>,
-}
-
 /// Chooses the nodes for the partitions that a standby lacks. The slice holds those that it has.
 pub type Place<'a> =
     dyn Fn(&State, &SharedTopic, &[Partition]) -> Result<Vec<Placement>, PlacementError> + 'a;
@@ -220,72 +110,21 @@ pub enum SyncError {
     Rejected(#[from] Rejection),
 }
 
-impl Definitions {
-    /// Removes what a standby at `level` cannot store. It follows after the standby's upgrade.
-    pub fn limit_to(&mut self, level: Level) {
-        if level < Level::SECOND {
-            self.topics.iter_mut().for_each(|topic| topic.has_default_replicas = false);
-            self.groups.iter_mut().for_each(|group| group.limit_to(level));
-            self.topology.limit_to(level);
-            self.used_names.clear();
-        }
-    }
-}
-
-impl SharedTopic {
-    fn of(topic: &Topic, primary_id: Option<Id>, replicas: u32) -> Self {
-        Self {
-            root: topic.root,
-            primary_id,
-            name: topic.name.clone(),
-            partition_count: topic.partitions.len() as u32,
-            config: topic.config,
-            settings: topic.settings.clone(),
-            additions: topic.additions.clone(),
-            downtime: topic.downtime,
-            owner: topic.owner,
-            replicas,
-            has_default_replicas: topic.has_default_replicas,
-        }
-    }
-}
-
 impl State {
-    /// Returns the definitions of a primary. Changes of members do not affect them.
-    pub fn definitions(&self) -> Definitions {
-        let mut definitions = Definitions::default();
-        for topic in self.topics().filter(|topic| topic.is_shared()) {
-            let replicas = topic.partitions[0].desired_replicas().len() as u32;
-            definitions.topics.push(SharedTopic::of(topic, Some(topic.id), replicas));
-        }
-        let root_of = |id| Some(self.topic(id).filter(|topic| topic.is_shared())?.root);
-        let mut exchanges = self.exchanges.clone();
-        for group in self.groups.iter() {
-            if group.is_local() {
-                // The queue will end with its clients, and take its bindings with it.
-                exchanges.forget_queue(&group.name);
-            } else if !group.is_of_standby() {
-                definitions.groups.push(group.definition(root_of).into());
-            }
-        }
-        definitions.topology = exchanges.topology();
-        definitions.users = self.users().cloned().collect();
-        definitions.used_names.clone_from(&self.used_names);
-        definitions
-    }
-
-    /// Returns the commands that replace the definitions of this standby with `wanted`, in order.
+    /// Returns the commands that replace the definitions `former` of this standby with `wanted`, in
+    /// order. Both may omit what they have in common.
     ///
     /// # Errors
     /// The standby has no room for a topic.
     pub fn plan_sync(
         &self,
+        former: &Definitions,
         wanted: &Definitions,
         target: &SyncTarget,
         place: &Place<'_>,
     ) -> Result<Vec<Synchronize>, SyncError> {
         let mut plan = Plan { next: self.clone(), changes: Vec::new() };
-        plan.remove_others(wanted)?;
+        plan.remove_others(former, wanted)?;
         for topic in &wanted.topics {
             plan.put_topic(topic, place)?;
         }
@@ -295,7 +134,8 @@ impl State {
             plan.push(ChangeKind::PutUser(user.clone()))?;
         }
         // The removals come first, so that there is room for the other names.
-        let removed = self.used_names.keys().filter(|name| !wanted.used_names.contains_key(*name));
+        let removed =
+            former.used_names.keys().filter(|name| !wanted.used_names.contains_key(*name));
         for name in removed.chain(wanted.used_names.keys()) {
             let skips = wanted.used_names.get(name).copied();
             if self.used_names.get(name).copied() != skips {
@@ -331,7 +171,11 @@ impl State {
             ChangeKind::RemoveGroup(id) => {
                 self.groups.delete(DeleteGroup::forced(*id, false))?;
             }
-            ChangeKind::RemoveTopic(id) => drop(self.topics.remove(id)),
+            ChangeKind::RemoveTopic(id) => {
+                if let Some(topic) = self.topics.remove(id) {
+                    self.note_root_deleted(topic.root);
+                }
+            }
             ChangeKind::RemoveUser(name) => drop(self.users_mut().remove(name)),
             ChangeKind::PutTopic(put) => self.put_topic(put)?,
             ChangeKind::PutGroup(group) => self.groups.put(group.to_group()),
@@ -387,55 +231,8 @@ impl State {
         };
         origin.set_stage(Stage::Following);
         let root = topic.root;
-        let replaced = self.set_aside_topics().filter(|(_, past)| past.root == root);
-        for id in replaced.map(|(topic, _)| topic.id).collect::<Vec<_>>() {
-            let topic = self.topics.get_mut(&id).expect("the topic was just found");
-            topic.set_aside.as_mut().expect("it is set aside").is_replaced = true;
-        }
+        self.change_set_aside(root, |past| past.is_replaced = true);
         Ok(())
-    }
-
-    /// Returns the topics that are set aside, by name.
-    pub fn set_aside_topics(&self) -> impl Iterator<Item = (&Topic, &SetAside)> {
-        let later = self.topics_from(SET_ASIDE_PREFIX);
-        later.map_while(|topic| Some((topic, topic.set_aside.as_ref()?)))
-    }
-
-    /// Renames a topic, and ends everything that could delete its records. The next synchronization
-    /// copies the primary's topic again.
-    fn set_aside(&mut self, set: &SetTopicAside) -> Result<(), Rejection> {
-        let mut topic = self.topics.remove(&set.id).ok_or_else(|| unknown(set.id))?;
-        let suffix = format!(".{:x}", super::command::topic_number(topic.id));
-        let kept = NAME_BYTES_MAX - SET_ASIDE_PREFIX.len() - suffix.len();
-        let name = format!("{SET_ASIDE_PREFIX}{:.kept$}{suffix}", topic.name);
-        let unsent =
-            |(partition, offset): (&u32, &u64)| (*partition, Unsent { offset: *offset, resent: 0 });
-        topic.set_aside = Some(SetAside {
-            name: std::mem::replace(&mut topic.name, name),
-            root: std::mem::replace(&mut topic.root, set.id),
-            owner: topic.owner.take(),
-            diverged: set.offsets.iter().map(unsent).collect(),
-            is_replaced: set.is_unknown,
-        });
-        topic.settings.retain(|key, _| key != CLEANUP_POLICY && key != super::command::RETIRED);
-        // The partitions are opened, so that the records which the primary has can be deleted.
-        topic.role.change(None);
-        self.topics.insert(topic);
-        self.pair.is_incomplete = true;
-        Ok(())
-    }
-
-    pub(super) fn note_resent(&mut self, note: NoteResent) -> Result<CommandResult, Rejection> {
-        let topic = self.topics.get_mut(&note.topic).ok_or_else(|| unknown(note.topic))?;
-        let diverged = &mut topic.set_aside.as_mut().ok_or(Rejection::Stale)?.diverged;
-        if diverged.get(&note.partition) != Some(&note.before) {
-            return Err(Rejection::Stale);
-        }
-        match note.after {
-            Some(after) => diverged.insert(note.partition, after),
-            None => diverged.remove(&note.partition),
-        };
-        Ok(0)
     }
 }
 
@@ -456,41 +253,48 @@ impl Plan {
     }
 
     /// Removes everything that the primary does not have.
-    fn remove_others(&mut self, wanted: &Definitions) -> Result<(), Rejection> {
-        let known = self.next.clone();
-        let Topology { exchanges, bindings } = known.exchanges.topology();
+    fn remove_others(
+        &mut self,
+        former: &Definitions,
+        wanted: &Definitions,
+    ) -> Result<(), Rejection> {
+        let Topology { exchanges, bindings } = &former.topology;
         let kept: BTreeSet<_> = wanted.topology.bindings.iter().collect();
-        for binding in bindings.into_iter().filter(|binding| !kept.contains(binding)) {
-            self.push(ChangeKind::RemoveBinding(binding))?;
+        for binding in bindings.iter().filter(|binding| !kept.contains(binding)) {
+            self.push(ChangeKind::RemoveBinding(binding.clone()))?;
         }
         let kept: BTreeSet<_> = wanted.topology.exchanges.iter().map(|it| &it.name).collect();
-        for exchange in exchanges.into_iter().filter(|exchange| !kept.contains(&exchange.name)) {
-            self.push(ChangeKind::RemoveExchange(exchange.name))?;
+        for exchange in exchanges.iter().filter(|exchange| !kept.contains(&exchange.name)) {
+            self.push(ChangeKind::RemoveExchange(exchange.name.clone()))?;
         }
         let kept: BTreeSet<_> = wanted.groups.iter().map(|group| group.id).collect();
-        for group in known.groups.iter().filter(|group| !kept.contains(&group.id)) {
+        for group in former.groups.iter().filter(|group| !kept.contains(&group.id)) {
             self.push(ChangeKind::RemoveGroup(group.id))?;
         }
         let kept: BTreeSet<_> = wanted.topics.iter().map(|topic| topic.root).collect();
-        for topic in known.topics().filter(|topic| !kept.contains(&topic.root)) {
-            let Some(origin) = topic.origin() else { continue };
-            if origin.topic.is_none() && origin.stage() != Stage::Following {
-                // DURABILITY: the primary may never have known this topic.
-                let offsets = (0..topic.partitions.len() as u32).map(|n| (n, 0)).collect();
-                self.push(ChangeKind::SetAside(SetTopicAside {
-                    id: topic.id,
-                    offsets,
-                    is_unknown: true,
-                }))?;
-            } else {
-                self.push(ChangeKind::RemoveTopic(topic.id))?;
-            }
+        for topic in former.topics.iter().filter(|topic| !kept.contains(&topic.root)) {
+            self.remove_topic(topic.root, wanted.copied_below)?;
         }
         let kept: BTreeSet<_> = wanted.users.iter().map(|user| &user.name).collect();
-        for user in known.users().filter(|user| !kept.contains(&user.name)) {
+        for user in former.users.iter().filter(|user| !kept.contains(&user.name)) {
             self.push(ChangeKind::RemoveUser(user.name.clone()))?;
         }
         Ok(())
+    }
+
+    fn remove_topic(&mut self, root: Id, copied_below: u64) -> Result<(), Rejection> {
+        let Some(topic) = self.next.topic_with_root(root) else { return Ok(()) };
+        let Some(origin) = topic.origin() else { return Ok(()) };
+        if origin.topic.is_some() || origin.stage() == Stage::Following {
+            return self.push(ChangeKind::RemoveTopic(topic.id));
+        }
+        // DURABILITY: the primary may never have had the records of this topic.
+        self.push(ChangeKind::SetAside(SetTopicAside {
+            id: topic.id,
+            offsets: (0..topic.partitions.len() as u32).map(|n| (n, 0)).collect(),
+            is_unknown: true,
+            is_deleted: topic_number(topic.id) < copied_below,
+        }))
     }
 
     fn put_topic(&mut self, wanted: &SharedTopic, place: &Place<'_>) -> Result<(), SyncError> {

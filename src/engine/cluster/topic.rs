@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::bucket::TopicRestore;
 use super::role::{OriginTopic, RoleState, TopicRole};
-use super::sync::SetAside;
+use super::set_aside::SetAside;
 use super::timeline::{ClockJump, Timeline};
 use crate::partition::DueSkips;
 

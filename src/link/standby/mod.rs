@@ -7,9 +7,13 @@
 //! | `rules` | how each cluster reacts to the status of the other; no I/O |
 //! | `watch` | asks for that status, and applies the reaction |
 //! | `status` | this cluster's status for its peer, and the pair's for the operator |
+//! | `addresses` | learns the addresses of the peer's nodes |
+//! | `definitions` | transfers the topics, groups and users of the primary |
 //! | `sync` | a standby adopts definitions, compares its topics, and completes switchovers |
 //! | `diverged` | lists and resends the records that a failover has left behind |
 
+mod addresses;
+pub mod definitions;
 pub mod diverged;
 mod rules;
 pub mod status;
@@ -48,7 +52,7 @@ use crate::source::unreachable;
 const READY_WAIT: Duration = Duration::from_secs(10);
 /// The time for which a failover looks for open transactions.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for which the preview of a failover waits for an answer of the peer.
+/// The time for which a fence and the preview of a failover wait for an answer of the peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -186,11 +190,10 @@ pub async fn fail_over(
     // The peer may have failed too recently to count as silent.
     let unheard_ms = context.peer().contact().answered.elapsed().as_millis() as u64;
     before.lag_ms = before.lag_ms.map(|lag_ms| lag_ms.max(unheard_ms));
-    if request.validate_only && before.silent_ms.is_none() {
-        let asked = async { watch::ask(&watch::connect(context, &state)?, None).await };
-        if !matches!(timeout(PROBE_TIMEOUT, asked).await, Ok(Ok(_))) {
-            before.silent_ms = Some(unheard_ms);
-        }
+    let copied_until_ms = before.lag_ms.map(|lag_ms| now_ms().saturating_sub_unsigned(lag_ms));
+    if request.validate_only && before.silent_ms.is_none() && probe(context, &state).await.is_none()
+    {
+        before.silent_ms = Some(unheard_ms);
     }
     let peer = before.peer.clone().unwrap_or_default();
     let is_followed = before.silent_ms.is_none() && peer.role() == ClusterRole::Standby;
@@ -213,7 +216,47 @@ pub async fn fail_over(
         // The other nodes learn from this one that they may serve.
         context.confirm_role();
     }
-    Ok(api::FailoverResponse { before: Some(before), aborted_partitions })
+    let mut differences = Vec::new();
+    if let Some(own) = &before.cluster
+        && peer.role() != ClusterRole::Unspecified
+    {
+        differences = status::differences(&state, own, &peer);
+    }
+    Ok(api::FailoverResponse {
+        before: Some(before),
+        aborted_partitions,
+        copied_until_ms,
+        differences,
+    })
+}
+
+/// Returns the present status of the peer, if it answers quickly.
+async fn probe(context: &Context, state: &State) -> Option<api::ClusterStatus> {
+    let asked = async { watch::ask(&watch::connect(context, state)?, None).await };
+    timeout(PROBE_TIMEOUT, asked).await.ok()?.ok()
+}
+
+/// Makes this primary a standby, although it cannot reach its peer.
+pub async fn fence(
+    context: &Context,
+    request: api::FencePrimaryRequest,
+    call: RequestContext,
+) -> Result<api::FencePrimaryResponse, Error> {
+    let state = context.state(Freshness::Linearizable).await?;
+    let peer = probe(context, &state).await;
+    let decide = |state: &State| {
+        rules::fence(state.pair(), peer.as_ref())
+            .map_err(|text| Error::Precondition(text.to_owned()))
+    };
+    if state.pair().is_standby() {
+        return Ok(api::FencePrimaryResponse {});
+    }
+    if request.validate_only {
+        decide(&state)?;
+    } else {
+        change_newest(context, call, decide).await?;
+    }
+    Ok(api::FencePrimaryResponse {})
 }
 
 /// Fails if a standby lacks more than the last changes of its primary. `is_peer_new` is true if the
@@ -322,6 +365,7 @@ pub(crate) fn start_tasks(context: &Context, tasks: &mut JoinSet<()>) {
     let runner = context.runner();
     tasks.spawn(runner.guard("standby_confirmation", watch::confirm_role(context.clone())));
     tasks.spawn(runner.run(watch::Watcher::new(context)));
+    tasks.spawn(runner.run(addresses::AddressSearch::new(context)));
     tasks.spawn(runner.run(sync::Synchronizer::new(context)));
     tasks.spawn(runner.run(diverged::Cleanup(context.clone())));
 }

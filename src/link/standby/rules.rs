@@ -15,6 +15,9 @@
 //! protocol can avoid such a moment, because the last message may always be lost. The switchover
 //! then completes when the connection returns, or the operator ends it with a failover.
 //!
+//! While the clusters cannot reach each other, the operator can make either one the primary with a
+//! failover, and a standby with a [`fence`].
+//!
 //! # Invariants
 //! * A standby takes over by itself only after the primary has given up its role for good.
 //! * Of two primaries that reach each other, the one with the lower epoch yields.
@@ -132,6 +135,30 @@ impl Sides<'_> {
     }
 }
 
+/// Returns the event that stops a primary from serving. `peer` is the present status of the other
+/// cluster, if it answers.
+///
+/// The cluster keeps its epoch, so it follows only a peer that has taken over since.
+///
+/// # Errors
+/// The reason why a fence is the wrong means.
+pub(super) fn fence(pair: &Pair, peer: Option<&ClusterStatus>) -> Result<PairEvent, &'static str> {
+    let (Some(id), Some(known)) = (pair.id, &pair.peer) else {
+        return Err("this cluster has no standby that could serve its applications");
+    };
+    if peer.is_some_and(|peer| {
+        peer.role() == ClusterRole::Standby && id_of(&peer.cluster_id) == Some(known.cluster)
+    }) {
+        // DURABILITY: a fenced cluster sends no records, so the standby would never get the last.
+        return Err(
+            "the standby answers, so nothing needs a fence; to let it take over, run `quipu \
+                    standby switchover` there",
+        );
+    }
+    let Pair { epoch, takeovers, .. } = *pair;
+    Ok(PairEvent::Follow(Meeting { peer: known.clone(), id, epoch, takeovers }))
+}
+
 /// Returns the event with which a cluster reacts to the status of its peer.
 pub(super) fn react(sides: &Sides<'_>) -> Option<PairEvent> {
     if sides.mismatch().is_some() {
@@ -191,3 +218,6 @@ fn react_as_standby(sides: &Sides<'_>) -> Option<PairEvent> {
     }
     sides.meet(sides.following())
 }
+
+#[cfg(test)]
+mod tests;

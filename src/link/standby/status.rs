@@ -2,18 +2,14 @@
 
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _};
-use prost::Message as _;
-use quipu_api::context::pair::{Contact, Definitions};
-use quipu_api::lifetime::Messages;
+use quipu_api::context::pair::Contact;
 use quipu_api::limits::NAMED_PARTITIONS_MAX;
 use quipu_api::peer::RequestContext;
 use quipu_api::topic_settings::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS};
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Id, PairEvent, PairRole, Stage, Topic};
+use quipu_engine::cluster::command::{Id, PairRole, Stage, Topic};
 use quipu_engine::wait;
 use quipu_protocol::proto::v1::{
     self as api, ClusterRole, ClusterStatus, DescribeStandbyResponse, Finding, MirrorState,
@@ -22,9 +18,9 @@ use quipu_protocol::proto::v1::{
 use quipu_protocol::types::text::count;
 use tokio::time::{Instant, sleep};
 
-use super::rules::{ABOUT, CHOOSE_HISTORY, Sides, id_of};
+use super::rules::{ABOUT, CHOOSE_HISTORY, Sides};
 use super::watch::{connect, delay, silence};
-use super::{change_pair, pair_id};
+use super::{definitions, pair_id};
 use crate::describe::mirrors_of_standby;
 use crate::source::PRIMARY;
 
@@ -34,20 +30,10 @@ const WATCH_TIME: Duration = Duration::from_secs(1);
 const WATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The lag up to which a standby counts as in sync.
 const IN_SYNC_MS: u64 = 5_000;
-const PART_BYTES: usize = 1 << 20;
-
-fn encoded_definitions(context: &Context, state: &State) -> Definitions {
-    let mut cached = context.peer().definitions();
-    if cached.applied_index != state.applied_index() {
-        let bytes = Bytes::from(state.definitions().encode_to_vec());
-        *cached = Definitions { applied_index: state.applied_index(), digest: hash(&bytes), bytes };
-    }
-    cached.clone()
-}
-
-pub(super) fn hash(definitions: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(digest(&SHA256, definitions).as_ref())
-}
+/// The time that the newest topics get to connect before they count as an obstacle, and the pause
+/// between two checks. It must be well below the peer's time limit.
+const CONNECT_WAIT: Duration = Duration::from_millis(1_500);
+const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the status of this cluster, without the digest of its definitions.
 pub(super) fn own_status(context: &Context, state: &State) -> ClusterStatus {
@@ -83,10 +69,21 @@ pub(super) fn own_status(context: &Context, state: &State) -> ClusterStatus {
         supported_level: state.level_of_nodes().0,
         finalize_after_ms: state.finalize_after_ms_of_nodes(),
         settings: settings.into_iter().flatten().collect(),
-        diverged_topics: state.set_aside_topics().filter(|(_, it)| !it.diverged.is_empty()).count()
-            as u32,
+        diverged_topics: state.set_aside_topics().filter(|(_, it)| it.has_unsent()).count() as u32,
         relies_on_bucket: state.bucket().is_some() && state.topics().any(is_tiered),
+        node_count: state.nodes().len() as u32,
+        is_incomplete: pair.is_standby() && (!pair.is_following() || is_copying(state)),
     }
+}
+
+/// Returns true if a standby lacks definitions, or has topics that have not caught up.
+fn is_copying(state: &State) -> bool {
+    let pair = state.pair();
+    pair.is_incomplete || pair.digest.is_empty() || state.linked_topics().any(is_pending)
+}
+
+pub(super) fn is_pending(topic: &Topic) -> bool {
+    topic.origin().is_some_and(|origin| origin.stage() != Stage::Following)
 }
 
 /// Serves the peer's long poll for the status of this cluster.
@@ -108,7 +105,7 @@ pub async fn watch(
         }
         let mut status = own_status(context, &state);
         if !state.pair().is_standby() && state.pair().peer.is_some() {
-            status.digest = encoded_definitions(context, &state).digest;
+            status.digest = definitions::digest_of(context, &state);
         }
         if request.known.as_ref() != Some(&status) || Instant::now() >= deadline {
             return Ok(api::WatchPeerResponse { status: Some(status) });
@@ -116,31 +113,6 @@ pub async fn watch(
         sleep(WATCH_PAUSE).await;
         wait::until(deadline, states.changed()).await;
     }
-}
-
-/// Sends the definitions of this primary to its standby.
-pub async fn send_definitions(
-    context: &Context,
-    request: api::GetDefinitionsRequest,
-) -> Result<Messages<api::GetDefinitionsResponse>, Error> {
-    let state = context.state(Freshness::Linearizable).await?;
-    let pair = state.pair();
-    if pair.peer.as_ref().map(|peer| peer.cluster) != id_of(&request.cluster_id) {
-        return Err(Error::Precondition("this cluster has another standby".to_owned()));
-    }
-    if request.sync_count > pair.sync_count {
-        // DURABILITY: if the count caught up, the standby could no longer notice the loss.
-        return Err(Error::Precondition("this cluster has lost definitions".to_owned()));
-    }
-    // DURABILITY: the count is stored first, so that any state without these definitions has a
-    // lower one.
-    let sync_count = change_pair(context, pair.version, PairEvent::CountSync(())).await?;
-    let Definitions { bytes, digest, .. } = encoded_definitions(context, &state);
-    let parts = (0..bytes.len().max(1)).step_by(PART_BYTES).map(move |start| {
-        let part = bytes.slice(start..bytes.len().min(start + PART_BYTES));
-        Ok(api::GetDefinitionsResponse { part, sync_count, digest: digest.clone() })
-    });
-    Ok(stream::iter(parts).boxed())
 }
 
 /// Describes the pair.
@@ -246,9 +218,9 @@ async fn describe_standby(
     state: &State,
     response: &mut DescribeStandbyResponse,
 ) {
-    let mirrored = mirrors_of_standby(context).await;
+    let wait = if response.obstacles.is_empty() { CONNECT_WAIT } else { Duration::ZERO };
+    let (mirrored, partitions) = connected_mirrors(context, state, Instant::now() + wait).await;
     let mirrors = || state.topics().filter_map(|topic| Some((topic, topic.origin()?)));
-    let partitions: usize = mirrors().map(|(topic, _)| topic.partitions.len()).sum();
     let contact = context.peer().contact().clone();
     // A node that has restarted does not know when the standby last heard from its primary.
     let is_known = contact.status.is_some() && response.state() != StandbyState::Stopped;
@@ -275,6 +247,42 @@ async fn describe_standby(
     response.obstacles.extend(differences);
 }
 
+/// Returns the mirrors of the partitions that `state` has, and the number of these partitions.
+///
+/// While applications create and delete topics, some partition is always connecting or gone. So
+/// this waits until `deadline` for these partitions, and ignores those that come or go meanwhile.
+async fn connected_mirrors(
+    context: &Context,
+    state: &State,
+    deadline: Instant,
+) -> (Vec<MirroredPartition>, usize) {
+    loop {
+        let mut mirrored = mirrors_of_standby(context).await;
+        let newest = context.node().state();
+        let remains = |topic: &&Topic| topic.origin().is_some() && newest.topic(topic.id).is_some();
+        mirrored.retain(|mirror| {
+            let topic = state.topic_named(&mirror.topic).filter(remains);
+            topic.is_some_and(|topic| (mirror.partition as usize) < topic.partitions.len())
+        });
+        let partitions = state.topics().filter(remains).map(|topic| topic.partitions.len()).sum();
+        let running = mirrored.iter().filter(|mirror| is_following(mirror)).count();
+        if running == partitions || Instant::now() >= deadline {
+            return (mirrored, partitions);
+        }
+        sleep(CONNECT_PAUSE).await;
+    }
+}
+
+/// Returns true if a mirror runs, or is new. Until it has connected, its lag grows.
+fn is_following(mirror: &MirroredPartition) -> bool {
+    let is_new = mirror.end_offset == 0 && mirror.error.is_none() && mirror.lag_ms <= IN_SYNC_MS;
+    is_running(mirror.state()) || is_new
+}
+
+fn is_running(mirror: MirrorState) -> bool {
+    matches!(mirror, MirrorState::Live | MirrorState::Behind)
+}
+
 pub(super) fn lag_records(mirror: &MirroredPartition) -> u64 {
     mirror.origin_high_watermark.saturating_sub(mirror.end_offset)
 }
@@ -289,8 +297,8 @@ fn delay_of(
     let problem = |what: String, remedy: &str| Some(Finding::problem(ABOUT, what, remedy));
     let wait = "wait, and run `quipu doctor` in both clusters if this lasts";
     if peer.role() == ClusterRole::Standby {
-        let remedy =
-            "if a switchover does not complete, run `quipu standby failover` in one of them";
+        let remedy = "after a fence, or if a switchover does not complete, run `quipu standby \
+                      failover` in the one that had the newest data";
         return problem("neither cluster is the primary".to_owned(), remedy);
     }
     if peer.peer_id != own.cluster_id {
@@ -303,9 +311,7 @@ fn delay_of(
     if state.pair().is_incomplete || state.pair().digest.is_empty() {
         return problem("the standby has not received all definitions yet".to_owned(), wait);
     }
-    let is_pending =
-        |topic: &&Topic| topic.origin().is_some_and(|it| it.stage() != Stage::Following);
-    let pending: Vec<_> = state.topics().filter(is_pending).collect();
+    let pending: Vec<_> = state.topics().filter(|topic| is_pending(topic)).collect();
     if let Some(first) = pending.first() {
         let topics = count(pending.len() as u64, "topic");
         return problem(
@@ -313,10 +319,7 @@ fn delay_of(
             wait,
         );
     }
-    let is_running = |mirror: &&MirroredPartition| {
-        matches!(mirror.state(), MirrorState::Live | MirrorState::Behind)
-    };
-    if let Some(mirror) = mirrored.iter().find(|mirror| !is_running(mirror)) {
+    if let Some(mirror) = mirrored.iter().find(|mirror| !is_following(mirror)) {
         let cause = mirror.error.as_ref().map_or("it is connecting", |error| &error.message);
         return problem(
             format!("{}/{} is not copied: {cause}", mirror.topic, mirror.partition),
@@ -334,7 +337,11 @@ fn delay_of(
 }
 
 /// Returns the differences with which applications would fail after a takeover.
-fn differences(state: &State, own: &ClusterStatus, peer: &ClusterStatus) -> Vec<Finding> {
+pub(super) fn differences(
+    state: &State,
+    own: &ClusterStatus,
+    peer: &ClusterStatus,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, here) in &own.settings {
         // During an upgrade, the version of the peer may not have this setting yet.
@@ -365,6 +372,8 @@ pub struct Gauges {
     pub name: String,
     pub is_primary: bool,
     pub is_stopped: bool,
+    /// False if this node knows of an obstacle to a switchover.
+    pub is_ready: bool,
     pub lag: Duration,
     pub diverged_topics: u32,
 }
@@ -375,16 +384,24 @@ pub fn gauges(context: &Context, state: &State) -> Option<Gauges> {
         return None;
     }
     let contact = context.peer().contact().clone();
-    let mirrored = context.mirrors().all().into_iter();
-    let lags =
-        mirrored.filter(|(_, mirror)| mirror.link == PRIMARY).map(|(_, mirror)| mirror.lag_ms());
-    let lag = Duration::from_millis(lags.max().unwrap_or(0));
-    let ClusterStatus { name, diverged_topics, .. } = own_status(context, state);
-    Some(Gauges {
-        name,
-        is_primary: context.check_primary(state).is_ok(),
-        is_stopped: stop_of(context, state, &contact).is_some(),
-        lag: lag.max(silence(&contact).unwrap_or_default()),
-        diverged_topics,
-    })
+    let own = own_status(context, state);
+    let is_stopped = stop_of(context, state, &contact).is_some();
+    let mut lag = silence(&contact).unwrap_or_default();
+    let mut is_ready = !is_stopped && silence(&contact).is_none();
+    for (_, mirror) in context.mirrors().all().into_iter().filter(|(_, it)| it.link == PRIMARY) {
+        lag = lag.max(Duration::from_millis(mirror.lag_ms()));
+        // A new partition, and one that the primary has just deleted, only lag for a moment.
+        is_ready &= mirror.lag_ms() <= IN_SYNC_MS;
+        is_ready &= is_running(mirror.state())
+            || matches!(mirror.state(), MirrorState::Connecting | MirrorState::OriginDeleted);
+    }
+    is_ready &= contact.status.is_some_and(|peer| {
+        (peer.role() == ClusterRole::Standby) != state.pair().is_standby()
+            && peer.peer_id == own.cluster_id
+            && !(own.is_incomplete || peer.is_incomplete)
+            && differences(state, &own, &peer).is_empty()
+    });
+    let is_primary = context.check_primary(state).is_ok();
+    let ClusterStatus { name, diverged_topics, .. } = own;
+    Some(Gauges { name, is_primary, is_stopped, is_ready, lag, diverged_topics })
 }

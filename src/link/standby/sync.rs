@@ -4,29 +4,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::BytesMut;
-use futures_util::stream::StreamExt as _;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error, topic};
 use quipu_engine::cluster::command::{
-    Change, ChangeKind, CommandKind, Definitions, PairEvent, Partition, SetTopicAside, SharedTopic,
-    Stage, Switchover, SyncTarget, Synchronize, Topic,
+    Change, ChangeKind, CommandKind, Difference, PairEvent, Partition, SetTopicAside, SharedTopic,
+    Stage, Switchover, Synchronize, Topic,
 };
 use quipu_engine::cluster::{Rejection, State, placement};
 use quipu_engine::wait;
-use quipu_protocol::proto::replicated;
-use quipu_protocol::proto::v1::{
-    self as api, ClusterRole, ClusterStatus, MirrorState, MirroredPartition,
-};
-use quipu_protocol::types::NodeId;
+use quipu_protocol::proto::v1::{ClusterRole, ClusterStatus, MirrorState, MirroredPartition};
+use quipu_protocol::types::{Level, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::rules::{Sides, id_of, react};
-use super::status::hash;
-use super::watch::{connect, silence};
-use super::{change_pair, next_epoch};
+use super::status::is_pending;
+use super::watch::silence;
+use super::{change_pair, definitions, next_epoch};
 use crate::describe::mirrors_of_standby;
-use crate::source::unreachable;
 
 /// The interval at which the last answer of the primary is checked. That costs no request.
 const STEP_INTERVAL: Duration = Duration::from_millis(20);
@@ -43,6 +37,8 @@ pub(super) struct Synchronizer {
     /// The switchover in progress, with the time since which this node knows it.
     switchover: Option<(Switchover, Instant)>,
     stages_checked: Instant,
+    /// The level at which this node has last adopted definitions. A lower one omits some of them.
+    synced_level: Option<Level>,
 }
 
 impl Task for Synchronizer {
@@ -72,7 +68,12 @@ impl Task for Synchronizer {
 
 impl Synchronizer {
     pub(super) fn new(context: &Context) -> Self {
-        Self { context: context.clone(), switchover: None, stages_checked: Instant::now() }
+        Self {
+            context: context.clone(),
+            switchover: None,
+            stages_checked: Instant::now(),
+            synced_level: None,
+        }
     }
 
     async fn advance(&mut self, state: &State) -> Result<(), Error> {
@@ -90,7 +91,10 @@ impl Synchronizer {
         }
         let Some(primary) = self.current_primary(state) else { return Ok(()) };
         if primary.digest != pair.digest || pair.is_incomplete {
-            return synchronize(&self.context, state).await;
+            let is_exact = !pair.is_incomplete && self.synced_level.take() == Some(state.level());
+            synchronize(&self.context, state, is_exact).await?;
+            self.synced_level = Some(state.level());
+            return Ok(());
         }
         if let Some(switchover) = pair.switchover.filter(|switchover| switchover.epoch == 0)
             && primary.role() == ClusterRole::Sealed
@@ -134,7 +138,7 @@ impl Synchronizer {
 }
 
 /// Fetches the definitions of the primary, and replaces those of this standby.
-async fn synchronize(context: &Context, state: &State) -> Result<(), Error> {
+async fn synchronize(context: &Context, state: &State, is_exact: bool) -> Result<(), Error> {
     let mut initial = context.node().identity().cluster.iter().flat_map(|it| &it.initial_nodes);
     let is_starting =
         initial.any(|it| state.node(NodeId(it.node)).is_none() && !state.is_removed(it.directory));
@@ -142,8 +146,9 @@ async fn synchronize(context: &Context, state: &State) -> Result<(), Error> {
         // The topics would receive fewer replicas than the cluster can hold.
         return Err(Error::Starting);
     }
-    let (mut definitions, target) = fetch_definitions(context, state).await?;
-    definitions.limit_to(state.level());
+    let (Difference { before, mut after }, target) =
+        definitions::fetch(context, state, is_exact).await?;
+    after.limit_to(state.level());
     let _placing = context.lock_placement().await;
     let slots = context.node().all_replica_slots();
     let default = topic::replicas_of(0, state)?;
@@ -152,44 +157,13 @@ async fn synchronize(context: &Context, state: &State) -> Result<(), Error> {
         let missing = topic.partition_count as usize - present.len();
         placement::place(state, &slots, present, missing, replicas)
     };
-    let commands = state.plan_sync(&definitions, &target, &place).map_err(|error| {
+    let commands = state.plan_sync(&before, &after, &target, &place).map_err(|error| {
         Error::Precondition(format!("the standby has no room for the primary's topics: {error}"))
     })?;
     for command in commands {
         context.propose(CommandKind::Synchronize(command)).await?;
     }
     Ok(())
-}
-
-async fn fetch_definitions(
-    context: &Context,
-    state: &State,
-) -> Result<(Definitions, SyncTarget), Error> {
-    let pair = state.pair();
-    let failed = |error| unreachable(&state.peer_addresses(), &error);
-    let request = api::GetDefinitionsRequest {
-        cluster_id: context.node().cluster().0.to_string(),
-        sync_count: if pair.digest.is_empty() { 0 } else { pair.sync_count },
-    };
-    let client = connect(context, state).map_err(failed)?;
-    let mut responses = client.get_definitions(request).await.map_err(failed)?;
-    let mut bytes = BytesMut::new();
-    let mut target = SyncTarget::default();
-    while let Some(response) = responses.next().await {
-        let response = response.map_err(failed)?;
-        bytes.extend_from_slice(&response.part);
-        target.sync_count = response.sync_count;
-        target.digest = response.digest.to_vec();
-    }
-    if hash(&bytes) != target.digest {
-        // DURABILITY: the standby would delete whatever is missing.
-        return Err(Error::Unexpected("the definitions of the primary are incomplete"));
-    }
-    let Ok(definitions) = replicated::decode(&bytes) else {
-        let text = "the primary has settings that this version does not know; upgrade the standby";
-        return Err(Error::Precondition(text.to_owned()));
-    };
-    Ok((definitions, target))
 }
 
 /// Returns true if every partition has applied the seal of the primary's switchover.
@@ -205,13 +179,10 @@ fn has_all_seals(state: &State, primary: &ClusterStatus, mirrored: &[MirroredPar
 
 /// Notes the topics that have caught up, and sets those aside that have diverged.
 async fn advance_stages(context: &Context, state: &State) -> Result<(), Error> {
-    let is_pending =
-        |topic: &&Topic| topic.origin().is_some_and(|it| it.stage() != Stage::Following);
-    let mut pending = state.linked_topics().filter(is_pending).peekable();
-    if pending.peek().is_none() {
+    let pending: Vec<_> = state.linked_topics().filter(|topic| is_pending(topic)).collect();
+    if pending.is_empty() {
         return Ok(());
     }
-    let pending: Vec<_> = pending.collect();
     let mirrors = mirrors_of_standby(context).await;
     let by_topic: BTreeMap<_, _> =
         mirrors.chunk_by(|a, b| a.topic == b.topic).map(|all| (&all[0].topic, all)).collect();
@@ -254,11 +225,8 @@ fn next_stage(topic: &Topic, mirrors: &[MirroredPartition]) -> Option<ChangeKind
     let is_damaged = mirrors.iter().any(|mirror| mirror.state() == MirrorState::Damaged);
     let is_compared = topic.origin()?.stage() == Stage::Comparing;
     if !offsets.is_empty() || (is_damaged && is_compared) {
-        return Some(ChangeKind::SetAside(SetTopicAside {
-            id: topic.id,
-            offsets,
-            is_unknown: false,
-        }));
+        let set = SetTopicAside { id: topic.id, offsets, ..SetTopicAside::default() };
+        return Some(ChangeKind::SetAside(set));
     }
     let is_close = |mirror: &MirroredPartition| {
         mirror.last_contact_ms.is_some() && mirror.lag_ms <= CAUGHT_UP_MS && !is_damaged

@@ -685,6 +685,11 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.is_primary.into())),
     ),
     CollectedMetric::new(
+        "quipu_standby_is_ready",
+        "0 if this node knows why the standby cannot take over without a loss, and otherwise 1",
+        Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.is_ready.into())),
+    ),
+    CollectedMetric::new(
         "quipu_standby_stopped",
         "1 if the standby does not follow its primary until an operator intervenes",
         Read::Gauges(&["cluster_name"], |s| s.of_pair(|pair| pair.is_stopped.into())),

@@ -3,7 +3,7 @@
 import { call, callPages } from './calls.js'
 import { ask, button, h, link, table, terminal, withCommands } from './elements.js'
 import { page } from './page.js'
-import { count, duration, some } from './text.js'
+import { count, duration, some, time } from './text.js'
 
 const ROLES = {
   CLUSTER_ROLE_PRIMARY: 'primary',
@@ -39,7 +39,8 @@ export async function standby() {
     obstacles.map(({ what, remedy }) => h('div.note.bad', {}, withCommands(`${what}: ${remedy}`))),
     h('div.row', {},
       isStandby(cluster) && !isSilent && button('Switch over…', () => switchOver(pair), 'go'),
-      !pair.is_serving && button('Fail over…', () => failOver(cluster.name))),
+      !pair.is_serving && button('Fail over…', () => failOver(cluster.name)),
+      pair.is_serving && isSilent && button('Fence…', () => fence(cluster.name))),
     pair.is_serving && isStandby(peer) &&
       h('p.dim', {}, `To let ${peer.name} take over, open the console of that cluster.`),
     cluster.diverged_topics > 0 && await diverged(),
@@ -51,11 +52,11 @@ export async function standby() {
 async function diverged() {
   const { topics } = await callPages('StandbyService/ListDiverged')
   const unsent = topics.filter(({ partitions }) => partitions.length > 0)
-  const row = ({ name, former_name, records, processed_records }) =>
-    ({ cells: [link(former_name, 'topic', name), count(records), count(processed_records)] })
+  const row = ({ name, former_name, records, processed_records, caution }) => ({
+    cells: [link(former_name, 'topic', name), count(records), count(processed_records), caution] })
   return unsent.length > 0 && [
-    h('h2', {}, 'Records that never reached the primary'),
-    table([['Topic'], ['Records', 'n'], ['Processed here', 'n']], unsent.map(row)),
+    h('h2', {}, 'Records that the primary lacks'),
+    table([['Topic'], ['Records', 'n'], ['Processed here', 'n'], ['Caution']], unsent.map(row)),
     terminal('quipu standby diverged resend')]
 }
 
@@ -76,18 +77,32 @@ const failOver = name => ask({
   kind: 'no',
   confirmation: name,
   preview: async () => {
-    const { before: { lag_ms }, aborted_partitions } =
+    const { copied_until_ms, aborted_partitions, differences } =
       await call('StandbyService/Failover', { validate_only: true })
-    const missing = isKnown(lag_ms)
-      ? `Records and other changes of the last ${duration(lag_ms)} may be missing.`
+    const missing = isKnown(copied_until_ms)
+      ? `Records and other changes since ${time(copied_until_ms)} may be missing.`
       : 'It is unknown how many records and other changes are missing.'
     const aborted = aborted_partitions.length > 0
       ? ` Open transactions are aborted in ${some(aborted_partitions.length, 'partition')}.`
       : ''
-    return [missing + aborted]
+    return [missing + aborted,
+      ...differences.map(({ what }) => ` Applications may fail here, because ${what}.`)]
   },
   run: async () => {
     await call('StandbyService/Failover')
+    page.draw()
+  },
+})
+
+const fence = name => ask({
+  title: `Stop ${name} from serving applications?`,
+  text: 'It becomes a standby, so that its clients move to the other cluster once that has taken ' +
+    'over. A failover here undoes this.',
+  action: 'Fence',
+  kind: 'no',
+  confirmation: name,
+  run: async () => {
+    await call('StandbyService/FencePrimary')
     page.draw()
   },
 })

@@ -331,6 +331,7 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         Method::DescribeStandby => one(&[Monitor], &api::DescribeStandbyRequest::default()),
         Method::Switchover => one(&[Admin], &api::SwitchoverRequest {}),
         Method::Failover => one(&[Admin], &api::FailoverRequest::default()),
+        Method::FencePrimary => one(&[Admin], &api::FencePrimaryRequest::default()),
         Method::ResyncStandby => one(&[Admin], &api::ResyncStandbyRequest {}),
         Method::DetachStandby => one(&[Admin], &api::DetachStandbyRequest {}),
         Method::ListDiverged => one(&[Monitor], &api::ListDivergedRequest::default()),

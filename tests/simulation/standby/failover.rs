@@ -144,7 +144,7 @@ async fn topics_and_partitions_that_the_new_primary_never_knew_are_set_aside() {
     pair.bring_back().await;
     let (client, operator) = (pair.client(), pair.operator());
     let [new, orders] = &diverged(&operator).await[..] else { panic!("two topics have diverged") };
-    assert_eq!(resend(&operator, orders, false).await.unwrap(), 100);
+    assert_eq!(resend(&operator, orders, true).await.unwrap(), 100);
     assert_eq!(values(&client, TOPIC).await.len(), 200);
     assert!(resend(&operator, new, true).await.is_err(), "the primary has no such topic");
     client.create_topic(NewTopic::new("new").partitions(1)).await.unwrap();
@@ -169,6 +169,7 @@ async fn a_primary_that_was_down_serves_only_with_an_answer_or_a_failover() {
     let operator = operator_of(pair.primary());
     let problems = operator.call(FindProblemsRequest::default()).await.unwrap();
     assert!(format!("{problems:?}").contains("quipu standby failover"), "{problems:?}");
+    assert_eq!(problems.summary, "The cluster serves no applications.");
     assert!(pair.primary().node(1).log().contains("quipu standby failover"));
     operator.call(FailoverRequest::default()).await.unwrap();
     produce(&pair.client(), TOPIC, 100..110).await;
@@ -236,7 +237,7 @@ async fn a_failover_names_the_transactions_that_it_aborts_and_their_commit_is_se
     produce(&pair.primary().client(), TOPIC, 101..102).await;
     kernel::network(Network::heal);
     pair.settle().await;
-    resend(&pair.operator(), &diverged(&pair.operator()).await[0], false).await.unwrap();
+    resend(&pair.operator(), &diverged(&pair.operator()).await[0], true).await.unwrap();
     assert_eq!(values(&pair.client(), TOPIC).await[99..], [99, 101, 100]);
 }
 

@@ -5,12 +5,14 @@ use std::time::Duration;
 use quipu::amqp::codec::methods::QueueDeclare;
 use quipu::client::{Client, ClientConfig, ErrorReason, NewTopic};
 use quipu::proto::v1::{
-    AlterLinkRequest, CreateLinkRequest, DeleteUserRequest, DetachStandbyRequest,
-    FindProblemsRequest, MirrorState, Permission, StandbyState, SwitchoverRequest,
+    AlterLinkRequest, CreateGroupRequest, CreateLinkRequest, DeleteUserRequest,
+    DetachStandbyRequest, FailedRecordFilter, FailoverRequest, FetchOffsetsRequest,
+    FetchOffsetsResponse, FindProblemsRequest, GroupMode, ListFailedRecordsRequest,
+    ListGroupsRequest, MirrorState, Permission, StandbyState, SwitchoverRequest,
 };
 use quipu::skips::SKIP_OFFSETS;
 use quipu_testing::load::TOPIC;
-use quipu_testing::queues::create_group_of;
+use quipu_testing::queues::{self, create_group_of};
 use quipu_testing::users::create_user;
 use quipu_testing::{amqp as amqp_client, tls, wait_for};
 use tokio::time::sleep;
@@ -20,7 +22,7 @@ use crate::amqp;
 use crate::cluster::Cluster;
 use crate::links::faults::has_state;
 use crate::links::progress::{commit, create_queue, log_start};
-use crate::links::{LINK, link_to, produce, wait_for_link};
+use crate::links::{LINK, group, link_to, produce, wait_for_link};
 
 #[apply(simulated)]
 async fn a_standby_serves_no_application() {
@@ -140,6 +142,96 @@ async fn a_standby_with_other_settings_is_not_ready() {
     let refused = pair.operator().call(SwitchoverRequest {}).await.unwrap_err().to_string();
     assert!(refused.contains("kafka.enabled"), "{refused}");
     assert!(is_serving(pair.primary()).await);
+    assert_eq!(readiness(&mut pair).await, [Some(0.0); 2]);
+    kill(pair.primary());
+    let preview = FailoverRequest { validate_only: true, is_partial: false };
+    let differences = pair.operator().call(preview).await.unwrap().differences;
+    assert!(format!("{differences:?}").contains("kafka.enabled"), "{differences:?}");
+}
+
+/// Returns the metric of both clusters on which the alert depends.
+async fn readiness(pair: &mut Pair) -> [Option<f64>; 2] {
+    let name = |cluster| format!("quipu_standby_is_ready{{cluster_name=\"{cluster}\"}}");
+    let in_primary = pair.primary().node(1).metric(&name("hq")).await;
+    [in_primary, pair.standby().node(1).metric(&name("dr")).await]
+}
+
+#[apply(simulated)]
+async fn topics_that_come_and_go_leave_the_standby_ready() {
+    let mut pair = Pair::start(3).await;
+    let (client, operator) = (pair.client(), pair.operator());
+    let applications = tokio::spawn(async move {
+        for n in 0.. {
+            client.create_topic(NewTopic::new(format!("job-{n}"))).await.unwrap();
+            if n >= 3 {
+                client.delete_topic(&format!("job-{}", n - 3)).await.unwrap();
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    });
+    for _ in 0..10 {
+        sleep(Duration::from_millis(230)).await;
+        assert_eq!(describe(&operator).await.unwrap().obstacles, []);
+        assert_eq!(readiness(&mut pair).await, [Some(1.0); 2]);
+    }
+    applications.abort();
+}
+
+#[apply(simulated)]
+async fn one_address_of_the_other_cluster_is_enough() {
+    let mut pair = Pair::start(3).await;
+    for cluster in &mut pair.clusters {
+        kill(cluster);
+        cluster.nodes.iter_mut().for_each(|node| node.config.standby_peer = Vec::new());
+    }
+    // The setting gains an address, so the clusters forget the others.
+    for side in 0..2 {
+        let first = pair.clusters[1 - side].addresses()[0];
+        let alias = format!("{}:0{}", first.ip(), first.port());
+        let nodes = pair.clusters[side].nodes.iter_mut();
+        nodes.for_each(|node| node.config.standby_peer = vec![alias.clone()]);
+        pair.clusters[side].start_all().await;
+    }
+    pair.settle().await;
+    pair.clusters.iter_mut().for_each(|cluster| cluster.node(1).kill());
+    produce(&pair.client(), TOPIC, 100..200).await;
+    pair.settle().await;
+    pair.switch_over().await;
+    assert_eq!(values(&pair.client(), TOPIC).await, Vec::from_iter(0..200));
+}
+
+#[apply(simulated)]
+async fn an_operator_sees_the_groups_and_queues_of_a_standby() {
+    let pair = Pair::start(3).await;
+    let client = pair.client();
+    create_group_of(&client, "readers", &[TOPIC]).await;
+    commit(&client, "readers", TOPIC, 40).await;
+    let queue = CreateGroupRequest { mode: GroupMode::Queue.into(), ..group(queues::QUEUE) };
+    client.create_group(queue).await.unwrap();
+    queues::reject_one(&client).await;
+    queues::ack(&client, &queues::next(&client, queues::QUEUE).await).await;
+    pair.settle().await;
+    let operator = pair.operator();
+    for group in ["readers", queues::QUEUE] {
+        let request = FetchOffsetsRequest { group: group.into(), ..Default::default() };
+        let shown = |it: FetchOffsetsResponse| {
+            it.offsets
+                .iter()
+                .map(|it| (it.next_offset, it.lag, it.dead_letters))
+                .collect::<Vec<_>>()
+        };
+        let expected = shown(client.call(request.clone()).await.unwrap());
+        assert!(expected[0].0 > 0, "{expected:?}");
+        assert_eq!(shown(operator.call(request).await.unwrap()), expected);
+    }
+    let filter = Some(FailedRecordFilter { group: queues::QUEUE.into(), ..Default::default() });
+    let failed = ListFailedRecordsRequest { filter, ..Default::default() };
+    assert_eq!(operator.call(failed).await.unwrap().records.len(), 1);
+    wait_for("the lag in the list", async || {
+        let listed = operator.call(ListGroupsRequest::default()).await.unwrap().groups;
+        listed.iter().any(|group| group.name == "readers" && group.lag == Some(60))
+    })
+    .await;
 }
 
 #[apply(simulated)]

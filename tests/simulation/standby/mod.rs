@@ -5,11 +5,13 @@
 //! | `following` | what a standby follows, and what it refuses |
 //! | `switchover` | planned takeovers, and their interruption |
 //! | `failover` | takeovers without the primary, its return, and the records that it sets aside |
+//! | `repair` | which of these records are resent, a second failure meanwhile, and the fence |
 //! | `lost_primary` | a primary that was wiped, rolled back or restored |
 
 mod failover;
 mod following;
 mod lost_primary;
+mod repair;
 mod switchover;
 
 use std::time::Duration;
@@ -119,6 +121,28 @@ impl Pair {
         response
     }
 
+    /// Fails over although the standby is still copying.
+    pub async fn fail_over_partly(&mut self) {
+        let request = FailoverRequest { is_partial: true, validate_only: false };
+        self.operator().call(request).await.unwrap();
+        self.clusters.swap(0, 1);
+    }
+
+    /// Waits until the standby has set a topic aside, and has just begun to copy it again.
+    pub async fn wait_for_new_copy(&self) {
+        let node = &self.clusters[1].nodes[0];
+        loop {
+            let state = node.try_engine().map(|engine| engine.state());
+            if state.is_some_and(|state| {
+                let mut set_aside = state.set_aside_topics();
+                set_aside.any(|(_, past)| state.topic_with_root(past.root).is_some())
+            }) {
+                return;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     /// Holds back all packets between the clusters, until the network heals.
     pub fn cut(&self) {
         for first in &self.clusters[0].nodes {
@@ -201,9 +225,18 @@ pub async fn diverged(client: &Client) -> Vec<DivergedTopic> {
 
 /// Resends the records of a topic that is set aside, and returns their number.
 pub async fn resend(client: &Client, topic: &DivergedTopic, force: bool) -> Result<u64, Error> {
+    resend_with(client, topic, ResendDivergedRequest { force, ..Default::default() }).await
+}
+
+/// Like [`resend`], with the options of `request`.
+pub async fn resend_with(
+    client: &Client,
+    topic: &DivergedTopic,
+    request: ResendDivergedRequest,
+) -> Result<u64, Error> {
     let mut records = 0;
     for &partition in &topic.partitions {
-        let request = ResendDivergedRequest { topic: topic.name.clone(), partition, force };
+        let request = ResendDivergedRequest { topic: topic.name.clone(), partition, ..request };
         loop {
             let resent = client.call(request.clone()).await?;
             records += resent.records;

@@ -263,7 +263,13 @@ impl Run {
             for topic in operator.call(ListDivergedRequest::default()).await?.topics {
                 for partition in topic.partitions {
                     let topic = topic.name.clone();
-                    let request = ResendDivergedRequest { topic, partition, force: false };
+                    // The check allows resent records to follow newer ones of their keys.
+                    let request = ResendDivergedRequest {
+                        topic,
+                        partition,
+                        force: true,
+                        unprocessed_only: false,
+                    };
                     loop {
                         let resent = operator.call(request.clone()).await?;
                         self.counts.resent += resent.records;

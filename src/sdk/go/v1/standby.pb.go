@@ -177,8 +177,12 @@ type ClusterStatus struct {
 	// The longest `upgrade.finalize_after` of its nodes, in milliseconds. 0 if one of them leaves
 	// finalization to the operator.
 	FinalizeAfterMs uint64 `protobuf:"varint,18,opt,name=finalize_after_ms,json=finalizeAfterMs,proto3" json:"finalize_after_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The number of its nodes.
+	NodeCount uint32 `protobuf:"varint,19,opt,name=node_count,json=nodeCount,proto3" json:"node_count,omitempty"`
+	// True for a standby that has stopped, or is still copying definitions or whole topics.
+	IsIncomplete  bool `protobuf:"varint,20,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterStatus) Reset() {
@@ -335,6 +339,20 @@ func (x *ClusterStatus) GetFinalizeAfterMs() uint64 {
 		return x.FinalizeAfterMs
 	}
 	return 0
+}
+
+func (x *ClusterStatus) GetNodeCount() uint32 {
+	if x != nil {
+		return x.NodeCount
+	}
+	return 0
+}
+
+func (x *ClusterStatus) GetIsIncomplete() bool {
+	if x != nil {
+		return x.IsIncomplete
+	}
+	return false
 }
 
 // Request of DescribeStandby.
@@ -647,8 +665,13 @@ type FailoverResponse struct {
 	// Up to 1,000 partitions with open transactions, like "orders/3". The failover aborts them,
 	// although the primary may have committed them.
 	AbortedPartitions []string `protobuf:"bytes,2,rep,name=aborted_partitions,json=abortedPartitions,proto3" json:"aborted_partitions,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The time up to which the standby has copied everything, in milliseconds since the Unix epoch.
+	// Absent if it is unknown.
+	CopiedUntilMs *int64 `protobuf:"varint,3,opt,name=copied_until_ms,json=copiedUntilMs,proto3,oneof" json:"copied_until_ms,omitempty"`
+	// The differences between the clusters with which applications could fail after the failover.
+	Differences   []*Finding `protobuf:"bytes,4,rep,name=differences,proto3" json:"differences,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FailoverResponse) Reset() {
@@ -695,6 +718,103 @@ func (x *FailoverResponse) GetAbortedPartitions() []string {
 	return nil
 }
 
+func (x *FailoverResponse) GetCopiedUntilMs() int64 {
+	if x != nil && x.CopiedUntilMs != nil {
+		return *x.CopiedUntilMs
+	}
+	return 0
+}
+
+func (x *FailoverResponse) GetDifferences() []*Finding {
+	if x != nil {
+		return x.Differences
+	}
+	return nil
+}
+
+// Request of FencePrimary.
+type FencePrimaryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only checks whether the cluster can be fenced.
+	ValidateOnly  bool `protobuf:"varint,1,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FencePrimaryRequest) Reset() {
+	*x = FencePrimaryRequest{}
+	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FencePrimaryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FencePrimaryRequest) ProtoMessage() {}
+
+func (x *FencePrimaryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FencePrimaryRequest.ProtoReflect.Descriptor instead.
+func (*FencePrimaryRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *FencePrimaryRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
+}
+
+// Response of FencePrimary.
+type FencePrimaryResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FencePrimaryResponse) Reset() {
+	*x = FencePrimaryResponse{}
+	mi := &file_quipu_v1_standby_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FencePrimaryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FencePrimaryResponse) ProtoMessage() {}
+
+func (x *FencePrimaryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_standby_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FencePrimaryResponse.ProtoReflect.Descriptor instead.
+func (*FencePrimaryResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{8}
+}
+
 // Request of ResyncStandby.
 type ResyncStandbyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -704,7 +824,7 @@ type ResyncStandbyRequest struct {
 
 func (x *ResyncStandbyRequest) Reset() {
 	*x = ResyncStandbyRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	mi := &file_quipu_v1_standby_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -716,7 +836,7 @@ func (x *ResyncStandbyRequest) String() string {
 func (*ResyncStandbyRequest) ProtoMessage() {}
 
 func (x *ResyncStandbyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	mi := &file_quipu_v1_standby_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -729,7 +849,7 @@ func (x *ResyncStandbyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResyncStandbyRequest.ProtoReflect.Descriptor instead.
 func (*ResyncStandbyRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{7}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{9}
 }
 
 // Response of ResyncStandby.
@@ -741,7 +861,7 @@ type ResyncStandbyResponse struct {
 
 func (x *ResyncStandbyResponse) Reset() {
 	*x = ResyncStandbyResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[8]
+	mi := &file_quipu_v1_standby_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -753,7 +873,7 @@ func (x *ResyncStandbyResponse) String() string {
 func (*ResyncStandbyResponse) ProtoMessage() {}
 
 func (x *ResyncStandbyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[8]
+	mi := &file_quipu_v1_standby_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -766,7 +886,7 @@ func (x *ResyncStandbyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResyncStandbyResponse.ProtoReflect.Descriptor instead.
 func (*ResyncStandbyResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{8}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{10}
 }
 
 // Request of DetachStandby.
@@ -778,7 +898,7 @@ type DetachStandbyRequest struct {
 
 func (x *DetachStandbyRequest) Reset() {
 	*x = DetachStandbyRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[9]
+	mi := &file_quipu_v1_standby_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -790,7 +910,7 @@ func (x *DetachStandbyRequest) String() string {
 func (*DetachStandbyRequest) ProtoMessage() {}
 
 func (x *DetachStandbyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[9]
+	mi := &file_quipu_v1_standby_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -803,7 +923,7 @@ func (x *DetachStandbyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachStandbyRequest.ProtoReflect.Descriptor instead.
 func (*DetachStandbyRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{11}
 }
 
 // Response of DetachStandby.
@@ -815,7 +935,7 @@ type DetachStandbyResponse struct {
 
 func (x *DetachStandbyResponse) Reset() {
 	*x = DetachStandbyResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[10]
+	mi := &file_quipu_v1_standby_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -827,7 +947,7 @@ func (x *DetachStandbyResponse) String() string {
 func (*DetachStandbyResponse) ProtoMessage() {}
 
 func (x *DetachStandbyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[10]
+	mi := &file_quipu_v1_standby_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -840,7 +960,7 @@ func (x *DetachStandbyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachStandbyResponse.ProtoReflect.Descriptor instead.
 func (*DetachStandbyResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{12}
 }
 
 // Request of ListDiverged.
@@ -854,7 +974,7 @@ type ListDivergedRequest struct {
 
 func (x *ListDivergedRequest) Reset() {
 	*x = ListDivergedRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[11]
+	mi := &file_quipu_v1_standby_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -866,7 +986,7 @@ func (x *ListDivergedRequest) String() string {
 func (*ListDivergedRequest) ProtoMessage() {}
 
 func (x *ListDivergedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[11]
+	mi := &file_quipu_v1_standby_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -879,7 +999,7 @@ func (x *ListDivergedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDivergedRequest.ProtoReflect.Descriptor instead.
 func (*ListDivergedRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListDivergedRequest) GetPageToken() string {
@@ -900,17 +1020,26 @@ type DivergedTopic struct {
 	Partitions []uint32 `protobuf:"varint,3,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	// The number of these records, including aborted ones and finished jobs.
 	Records uint64 `protobuf:"varint,4,opt,name=records,proto3" json:"records,omitempty"`
-	// How many of them the groups of this cluster had processed.
+	// How many of them all groups of this cluster had processed.
 	ProcessedRecords uint64 `protobuf:"varint,5,opt,name=processed_records,json=processedRecords,proto3" json:"processed_records,omitempty"`
 	// Why ResendDiverged needs `force` for this topic. Empty if it does not.
-	Caution       string `protobuf:"bytes,6,opt,name=caution,proto3" json:"caution,omitempty"`
+	Caution string `protobuf:"bytes,6,opt,name=caution,proto3" json:"caution,omitempty"`
+	// How many of the records no group of this cluster had processed.
+	UnprocessedRecords uint64 `protobuf:"varint,7,opt,name=unprocessed_records,json=unprocessedRecords,proto3" json:"unprocessed_records,omitempty"`
+	// Like `caution`, for a request with `unprocessed_only`.
+	UnprocessedCaution string `protobuf:"bytes,8,opt,name=unprocessed_caution,json=unprocessedCaution,proto3" json:"unprocessed_caution,omitempty"`
+	// True if the primary has deleted the topic. It may have had some or all of the records.
+	IsDeleted bool `protobuf:"varint,9,opt,name=is_deleted,json=isDeleted,proto3" json:"is_deleted,omitempty"`
+	// The number of further records, which the primary has, but which this cluster has not copied
+	// again yet.
+	SharedRecords uint64 `protobuf:"varint,10,opt,name=shared_records,json=sharedRecords,proto3" json:"shared_records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DivergedTopic) Reset() {
 	*x = DivergedTopic{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[12]
+	mi := &file_quipu_v1_standby_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +1051,7 @@ func (x *DivergedTopic) String() string {
 func (*DivergedTopic) ProtoMessage() {}
 
 func (x *DivergedTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[12]
+	mi := &file_quipu_v1_standby_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +1064,7 @@ func (x *DivergedTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedTopic.ProtoReflect.Descriptor instead.
 func (*DivergedTopic) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DivergedTopic) GetName() string {
@@ -980,6 +1109,34 @@ func (x *DivergedTopic) GetCaution() string {
 	return ""
 }
 
+func (x *DivergedTopic) GetUnprocessedRecords() uint64 {
+	if x != nil {
+		return x.UnprocessedRecords
+	}
+	return 0
+}
+
+func (x *DivergedTopic) GetUnprocessedCaution() string {
+	if x != nil {
+		return x.UnprocessedCaution
+	}
+	return ""
+}
+
+func (x *DivergedTopic) GetIsDeleted() bool {
+	if x != nil {
+		return x.IsDeleted
+	}
+	return false
+}
+
+func (x *DivergedTopic) GetSharedRecords() uint64 {
+	if x != nil {
+		return x.SharedRecords
+	}
+	return 0
+}
+
 // Response of ListDiverged.
 type ListDivergedResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -993,7 +1150,7 @@ type ListDivergedResponse struct {
 
 func (x *ListDivergedResponse) Reset() {
 	*x = ListDivergedResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[13]
+	mi := &file_quipu_v1_standby_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1005,7 +1162,7 @@ func (x *ListDivergedResponse) String() string {
 func (*ListDivergedResponse) ProtoMessage() {}
 
 func (x *ListDivergedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[13]
+	mi := &file_quipu_v1_standby_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1018,7 +1175,7 @@ func (x *ListDivergedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDivergedResponse.ProtoReflect.Descriptor instead.
 func (*ListDivergedResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListDivergedResponse) GetTopics() []*DivergedTopic {
@@ -1043,14 +1200,17 @@ type ResendDivergedRequest struct {
 	// The partition.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Resends the records despite the `caution` of the topic.
-	Force         bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Force bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
+	// Resends only the records that no group had processed. The others stay set aside. Set it only if
+	// the cluster's `level` is at least 4, because earlier versions ignore it.
+	UnprocessedOnly bool `protobuf:"varint,4,opt,name=unprocessed_only,json=unprocessedOnly,proto3" json:"unprocessed_only,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ResendDivergedRequest) Reset() {
 	*x = ResendDivergedRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[14]
+	mi := &file_quipu_v1_standby_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1062,7 +1222,7 @@ func (x *ResendDivergedRequest) String() string {
 func (*ResendDivergedRequest) ProtoMessage() {}
 
 func (x *ResendDivergedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[14]
+	mi := &file_quipu_v1_standby_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1075,7 +1235,7 @@ func (x *ResendDivergedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResendDivergedRequest.ProtoReflect.Descriptor instead.
 func (*ResendDivergedRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ResendDivergedRequest) GetTopic() string {
@@ -1099,6 +1259,13 @@ func (x *ResendDivergedRequest) GetForce() bool {
 	return false
 }
 
+func (x *ResendDivergedRequest) GetUnprocessedOnly() bool {
+	if x != nil {
+		return x.UnprocessedOnly
+	}
+	return false
+}
+
 // Response of ResendDiverged.
 type ResendDivergedResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1112,7 +1279,7 @@ type ResendDivergedResponse struct {
 
 func (x *ResendDivergedResponse) Reset() {
 	*x = ResendDivergedResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[15]
+	mi := &file_quipu_v1_standby_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1124,7 +1291,7 @@ func (x *ResendDivergedResponse) String() string {
 func (*ResendDivergedResponse) ProtoMessage() {}
 
 func (x *ResendDivergedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[15]
+	mi := &file_quipu_v1_standby_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1137,7 +1304,7 @@ func (x *ResendDivergedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResendDivergedResponse.ProtoReflect.Descriptor instead.
 func (*ResendDivergedResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ResendDivergedResponse) GetRecords() uint64 {
@@ -1165,7 +1332,7 @@ type WatchPeerRequest struct {
 
 func (x *WatchPeerRequest) Reset() {
 	*x = WatchPeerRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[16]
+	mi := &file_quipu_v1_standby_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1177,7 +1344,7 @@ func (x *WatchPeerRequest) String() string {
 func (*WatchPeerRequest) ProtoMessage() {}
 
 func (x *WatchPeerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[16]
+	mi := &file_quipu_v1_standby_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1190,7 +1357,7 @@ func (x *WatchPeerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPeerRequest.ProtoReflect.Descriptor instead.
 func (*WatchPeerRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WatchPeerRequest) GetKnown() *ClusterStatus {
@@ -1211,7 +1378,7 @@ type WatchPeerResponse struct {
 
 func (x *WatchPeerResponse) Reset() {
 	*x = WatchPeerResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[17]
+	mi := &file_quipu_v1_standby_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1223,7 +1390,7 @@ func (x *WatchPeerResponse) String() string {
 func (*WatchPeerResponse) ProtoMessage() {}
 
 func (x *WatchPeerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[17]
+	mi := &file_quipu_v1_standby_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1236,7 +1403,7 @@ func (x *WatchPeerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPeerResponse.ProtoReflect.Descriptor instead.
 func (*WatchPeerResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WatchPeerResponse) GetStatus() *ClusterStatus {
@@ -1252,14 +1419,16 @@ type GetDefinitionsRequest struct {
 	// The id of the standby.
 	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The `sync_count` that it has received last, or 0.
-	SyncCount     uint64 `protobuf:"varint,2,opt,name=sync_count,json=syncCount,proto3" json:"sync_count,omitempty"`
+	SyncCount uint64 `protobuf:"varint,2,opt,name=sync_count,json=syncCount,proto3" json:"sync_count,omitempty"`
+	// The `digest` of the definitions that it has, or empty to ask for all.
+	KnownDigest   []byte `protobuf:"bytes,3,opt,name=known_digest,json=knownDigest,proto3" json:"known_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetDefinitionsRequest) Reset() {
 	*x = GetDefinitionsRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[18]
+	mi := &file_quipu_v1_standby_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1271,7 +1440,7 @@ func (x *GetDefinitionsRequest) String() string {
 func (*GetDefinitionsRequest) ProtoMessage() {}
 
 func (x *GetDefinitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[18]
+	mi := &file_quipu_v1_standby_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1284,7 +1453,7 @@ func (x *GetDefinitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDefinitionsRequest.ProtoReflect.Descriptor instead.
 func (*GetDefinitionsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetDefinitionsRequest) GetClusterId() string {
@@ -1301,6 +1470,13 @@ func (x *GetDefinitionsRequest) GetSyncCount() uint64 {
 	return 0
 }
 
+func (x *GetDefinitionsRequest) GetKnownDigest() []byte {
+	if x != nil {
+		return x.KnownDigest
+	}
+	return nil
+}
+
 // Response of GetDefinitions.
 type GetDefinitionsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1308,15 +1484,18 @@ type GetDefinitionsResponse struct {
 	Part []byte `protobuf:"bytes,1,opt,name=part,proto3" json:"part,omitempty"`
 	// The new count of the primary.
 	SyncCount uint64 `protobuf:"varint,2,opt,name=sync_count,json=syncCount,proto3" json:"sync_count,omitempty"`
-	// The hash of all parts.
-	Digest        []byte `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"`
+	// The hash of the primary's definitions.
+	Digest []byte `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"`
+	// If present, the parts contain only what differs from the definitions with this hash. Empty
+	// stands for no definitions.
+	BaseDigest    []byte `protobuf:"bytes,4,opt,name=base_digest,json=baseDigest,proto3,oneof" json:"base_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetDefinitionsResponse) Reset() {
 	*x = GetDefinitionsResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[19]
+	mi := &file_quipu_v1_standby_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1328,7 +1507,7 @@ func (x *GetDefinitionsResponse) String() string {
 func (*GetDefinitionsResponse) ProtoMessage() {}
 
 func (x *GetDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[19]
+	mi := &file_quipu_v1_standby_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1341,7 +1520,7 @@ func (x *GetDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*GetDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetDefinitionsResponse) GetPart() []byte {
@@ -1365,11 +1544,18 @@ func (x *GetDefinitionsResponse) GetDigest() []byte {
 	return nil
 }
 
+func (x *GetDefinitionsResponse) GetBaseDigest() []byte {
+	if x != nil {
+		return x.BaseDigest
+	}
+	return nil
+}
+
 var File_quipu_v1_standby_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\n" +
-	"\x16quipu/v1/standby.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x16quipu/v1/cluster.proto\"\xbb\x05\n" +
+	"\x16quipu/v1/standby.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x16quipu/v1/cluster.proto\"\xff\x05\n" +
 	"\rClusterStatus\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -1391,7 +1577,10 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\bsettings\x18\x0f \x03(\v2%.quipu.v1.ClusterStatus.SettingsEntryR\bsettings\x12(\n" +
 	"\x10relies_on_bucket\x18\x10 \x01(\bR\x0ereliesOnBucket\x12'\n" +
 	"\x0fdiverged_topics\x18\x11 \x01(\rR\x0edivergedTopics\x12*\n" +
-	"\x11finalize_after_ms\x18\x12 \x01(\x04R\x0ffinalizeAfterMs\x1a;\n" +
+	"\x11finalize_after_ms\x18\x12 \x01(\x04R\x0ffinalizeAfterMs\x12\x1d\n" +
+	"\n" +
+	"node_count\x18\x13 \x01(\rR\tnodeCount\x12#\n" +
+	"\ris_incomplete\x18\x14 \x01(\bR\fisIncomplete\x1a;\n" +
 	"\rSettingsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"3\n" +
@@ -1419,17 +1608,23 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\x0fFailoverRequest\x12\x1d\n" +
 	"\n" +
 	"is_partial\x18\x01 \x01(\bR\tisPartial\x12#\n" +
-	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"|\n" +
+	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"\xf2\x01\n" +
 	"\x10FailoverResponse\x129\n" +
 	"\x06before\x18\x01 \x01(\v2!.quipu.v1.DescribeStandbyResponseR\x06before\x12-\n" +
-	"\x12aborted_partitions\x18\x02 \x03(\tR\x11abortedPartitions\"\x16\n" +
+	"\x12aborted_partitions\x18\x02 \x03(\tR\x11abortedPartitions\x12+\n" +
+	"\x0fcopied_until_ms\x18\x03 \x01(\x03H\x00R\rcopiedUntilMs\x88\x01\x01\x123\n" +
+	"\vdifferences\x18\x04 \x03(\v2\x11.quipu.v1.FindingR\vdifferencesB\x12\n" +
+	"\x10_copied_until_ms\":\n" +
+	"\x13FencePrimaryRequest\x12#\n" +
+	"\rvalidate_only\x18\x01 \x01(\bR\fvalidateOnly\"\x16\n" +
+	"\x14FencePrimaryResponse\"\x16\n" +
 	"\x14ResyncStandbyRequest\"\x17\n" +
 	"\x15ResyncStandbyResponse\"\x16\n" +
 	"\x14DetachStandbyRequest\"\x17\n" +
 	"\x15DetachStandbyResponse\"4\n" +
 	"\x13ListDivergedRequest\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x01 \x01(\tR\tpageToken\"\xc5\x01\n" +
+	"page_token\x18\x01 \x01(\tR\tpageToken\"\xed\x02\n" +
 	"\rDivergedTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vformer_name\x18\x02 \x01(\tR\n" +
@@ -1439,14 +1634,21 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"partitions\x12\x18\n" +
 	"\arecords\x18\x04 \x01(\x04R\arecords\x12+\n" +
 	"\x11processed_records\x18\x05 \x01(\x04R\x10processedRecords\x12\x18\n" +
-	"\acaution\x18\x06 \x01(\tR\acaution\"o\n" +
+	"\acaution\x18\x06 \x01(\tR\acaution\x12/\n" +
+	"\x13unprocessed_records\x18\a \x01(\x04R\x12unprocessedRecords\x12/\n" +
+	"\x13unprocessed_caution\x18\b \x01(\tR\x12unprocessedCaution\x12\x1d\n" +
+	"\n" +
+	"is_deleted\x18\t \x01(\bR\tisDeleted\x12%\n" +
+	"\x0eshared_records\x18\n" +
+	" \x01(\x04R\rsharedRecords\"o\n" +
 	"\x14ListDivergedResponse\x12/\n" +
 	"\x06topics\x18\x01 \x03(\v2\x17.quipu.v1.DivergedTopicR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"a\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8c\x01\n" +
 	"\x15ResendDivergedRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x14\n" +
-	"\x05force\x18\x03 \x01(\bR\x05force\"S\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\x12)\n" +
+	"\x10unprocessed_only\x18\x04 \x01(\bR\x0funprocessedOnly\"S\n" +
 	"\x16ResendDivergedResponse\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x04R\arecords\x12\x1f\n" +
 	"\vis_complete\x18\x02 \x01(\bR\n" +
@@ -1454,17 +1656,21 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\x10WatchPeerRequest\x12-\n" +
 	"\x05known\x18\x01 \x01(\v2\x17.quipu.v1.ClusterStatusR\x05known\"D\n" +
 	"\x11WatchPeerResponse\x12/\n" +
-	"\x06status\x18\x01 \x01(\v2\x17.quipu.v1.ClusterStatusR\x06status\"U\n" +
+	"\x06status\x18\x01 \x01(\v2\x17.quipu.v1.ClusterStatusR\x06status\"x\n" +
 	"\x15GetDefinitionsRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
 	"\n" +
-	"sync_count\x18\x02 \x01(\x04R\tsyncCount\"c\n" +
+	"sync_count\x18\x02 \x01(\x04R\tsyncCount\x12!\n" +
+	"\fknown_digest\x18\x03 \x01(\fR\vknownDigest\"\x99\x01\n" +
 	"\x16GetDefinitionsResponse\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\fR\x04part\x12\x1d\n" +
 	"\n" +
 	"sync_count\x18\x02 \x01(\x04R\tsyncCount\x12\x16\n" +
-	"\x06digest\x18\x03 \x01(\fR\x06digest*x\n" +
+	"\x06digest\x18\x03 \x01(\fR\x06digest\x12$\n" +
+	"\vbase_digest\x18\x04 \x01(\fH\x00R\n" +
+	"baseDigest\x88\x01\x01B\x0e\n" +
+	"\f_base_digest*x\n" +
 	"\vClusterRole\x12\x1c\n" +
 	"\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14CLUSTER_ROLE_PRIMARY\x10\x01\x12\x17\n" +
@@ -1474,12 +1680,13 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\x19STANDBY_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15STANDBY_STATE_IN_SYNC\x10\x01\x12\x18\n" +
 	"\x14STANDBY_STATE_BEHIND\x10\x02\x12\x19\n" +
-	"\x15STANDBY_STATE_STOPPED\x10\x032\x83\x05\n" +
+	"\x15STANDBY_STATE_STOPPED\x10\x032\xdd\x05\n" +
 	"\x0eStandbyService\x12a\n" +
 	"\x0fDescribeStandby\x12 .quipu.v1.DescribeStandbyRequest\x1a!.quipu.v1.DescribeStandbyResponse\"\t\x9a\xb7\x18\x02@\x01\x90\x02\x01\x12R\n" +
 	"\n" +
 	"Switchover\x12\x1b.quipu.v1.SwitchoverRequest\x1a\x1c.quipu.v1.SwitchoverResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12I\n" +
-	"\bFailover\x12\x19.quipu.v1.FailoverRequest\x1a\x1a.quipu.v1.FailoverResponse\"\x06\x9a\xb7\x18\x02(\x01\x12[\n" +
+	"\bFailover\x12\x19.quipu.v1.FailoverRequest\x1a\x1a.quipu.v1.FailoverResponse\"\x06\x9a\xb7\x18\x02(\x01\x12X\n" +
+	"\fFencePrimary\x12\x1d.quipu.v1.FencePrimaryRequest\x1a\x1e.quipu.v1.FencePrimaryResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12[\n" +
 	"\rResyncStandby\x12\x1e.quipu.v1.ResyncStandbyRequest\x1a\x1f.quipu.v1.ResyncStandbyResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12X\n" +
 	"\rDetachStandby\x12\x1e.quipu.v1.DetachStandbyRequest\x1a\x1f.quipu.v1.DetachStandbyResponse\"\x06\x9a\xb7\x18\x02(\x01\x12X\n" +
 	"\fListDiverged\x12\x1d.quipu.v1.ListDivergedRequest\x1a\x1e.quipu.v1.ListDivergedResponse\"\t\x9a\xb7\x18\x02@\x01\x90\x02\x01\x12^\n" +
@@ -1502,7 +1709,7 @@ func file_quipu_v1_standby_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_standby_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quipu_v1_standby_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_quipu_v1_standby_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_quipu_v1_standby_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: quipu.v1.ClusterRole
 	(StandbyState)(0),               // 1: quipu.v1.StandbyState
@@ -1513,56 +1720,61 @@ var file_quipu_v1_standby_proto_goTypes = []any{
 	(*SwitchoverResponse)(nil),      // 6: quipu.v1.SwitchoverResponse
 	(*FailoverRequest)(nil),         // 7: quipu.v1.FailoverRequest
 	(*FailoverResponse)(nil),        // 8: quipu.v1.FailoverResponse
-	(*ResyncStandbyRequest)(nil),    // 9: quipu.v1.ResyncStandbyRequest
-	(*ResyncStandbyResponse)(nil),   // 10: quipu.v1.ResyncStandbyResponse
-	(*DetachStandbyRequest)(nil),    // 11: quipu.v1.DetachStandbyRequest
-	(*DetachStandbyResponse)(nil),   // 12: quipu.v1.DetachStandbyResponse
-	(*ListDivergedRequest)(nil),     // 13: quipu.v1.ListDivergedRequest
-	(*DivergedTopic)(nil),           // 14: quipu.v1.DivergedTopic
-	(*ListDivergedResponse)(nil),    // 15: quipu.v1.ListDivergedResponse
-	(*ResendDivergedRequest)(nil),   // 16: quipu.v1.ResendDivergedRequest
-	(*ResendDivergedResponse)(nil),  // 17: quipu.v1.ResendDivergedResponse
-	(*WatchPeerRequest)(nil),        // 18: quipu.v1.WatchPeerRequest
-	(*WatchPeerResponse)(nil),       // 19: quipu.v1.WatchPeerResponse
-	(*GetDefinitionsRequest)(nil),   // 20: quipu.v1.GetDefinitionsRequest
-	(*GetDefinitionsResponse)(nil),  // 21: quipu.v1.GetDefinitionsResponse
-	nil,                             // 22: quipu.v1.ClusterStatus.SettingsEntry
-	(*Finding)(nil),                 // 23: quipu.v1.Finding
+	(*FencePrimaryRequest)(nil),     // 9: quipu.v1.FencePrimaryRequest
+	(*FencePrimaryResponse)(nil),    // 10: quipu.v1.FencePrimaryResponse
+	(*ResyncStandbyRequest)(nil),    // 11: quipu.v1.ResyncStandbyRequest
+	(*ResyncStandbyResponse)(nil),   // 12: quipu.v1.ResyncStandbyResponse
+	(*DetachStandbyRequest)(nil),    // 13: quipu.v1.DetachStandbyRequest
+	(*DetachStandbyResponse)(nil),   // 14: quipu.v1.DetachStandbyResponse
+	(*ListDivergedRequest)(nil),     // 15: quipu.v1.ListDivergedRequest
+	(*DivergedTopic)(nil),           // 16: quipu.v1.DivergedTopic
+	(*ListDivergedResponse)(nil),    // 17: quipu.v1.ListDivergedResponse
+	(*ResendDivergedRequest)(nil),   // 18: quipu.v1.ResendDivergedRequest
+	(*ResendDivergedResponse)(nil),  // 19: quipu.v1.ResendDivergedResponse
+	(*WatchPeerRequest)(nil),        // 20: quipu.v1.WatchPeerRequest
+	(*WatchPeerResponse)(nil),       // 21: quipu.v1.WatchPeerResponse
+	(*GetDefinitionsRequest)(nil),   // 22: quipu.v1.GetDefinitionsRequest
+	(*GetDefinitionsResponse)(nil),  // 23: quipu.v1.GetDefinitionsResponse
+	nil,                             // 24: quipu.v1.ClusterStatus.SettingsEntry
+	(*Finding)(nil),                 // 25: quipu.v1.Finding
 }
 var file_quipu_v1_standby_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.ClusterStatus.role:type_name -> quipu.v1.ClusterRole
-	22, // 1: quipu.v1.ClusterStatus.settings:type_name -> quipu.v1.ClusterStatus.SettingsEntry
+	24, // 1: quipu.v1.ClusterStatus.settings:type_name -> quipu.v1.ClusterStatus.SettingsEntry
 	2,  // 2: quipu.v1.DescribeStandbyResponse.cluster:type_name -> quipu.v1.ClusterStatus
 	2,  // 3: quipu.v1.DescribeStandbyResponse.peer:type_name -> quipu.v1.ClusterStatus
 	1,  // 4: quipu.v1.DescribeStandbyResponse.state:type_name -> quipu.v1.StandbyState
-	23, // 5: quipu.v1.DescribeStandbyResponse.obstacles:type_name -> quipu.v1.Finding
+	25, // 5: quipu.v1.DescribeStandbyResponse.obstacles:type_name -> quipu.v1.Finding
 	4,  // 6: quipu.v1.FailoverResponse.before:type_name -> quipu.v1.DescribeStandbyResponse
-	14, // 7: quipu.v1.ListDivergedResponse.topics:type_name -> quipu.v1.DivergedTopic
-	2,  // 8: quipu.v1.WatchPeerRequest.known:type_name -> quipu.v1.ClusterStatus
-	2,  // 9: quipu.v1.WatchPeerResponse.status:type_name -> quipu.v1.ClusterStatus
-	3,  // 10: quipu.v1.StandbyService.DescribeStandby:input_type -> quipu.v1.DescribeStandbyRequest
-	5,  // 11: quipu.v1.StandbyService.Switchover:input_type -> quipu.v1.SwitchoverRequest
-	7,  // 12: quipu.v1.StandbyService.Failover:input_type -> quipu.v1.FailoverRequest
-	9,  // 13: quipu.v1.StandbyService.ResyncStandby:input_type -> quipu.v1.ResyncStandbyRequest
-	11, // 14: quipu.v1.StandbyService.DetachStandby:input_type -> quipu.v1.DetachStandbyRequest
-	13, // 15: quipu.v1.StandbyService.ListDiverged:input_type -> quipu.v1.ListDivergedRequest
-	16, // 16: quipu.v1.StandbyService.ResendDiverged:input_type -> quipu.v1.ResendDivergedRequest
-	18, // 17: quipu.v1.PairService.WatchPeer:input_type -> quipu.v1.WatchPeerRequest
-	20, // 18: quipu.v1.PairService.GetDefinitions:input_type -> quipu.v1.GetDefinitionsRequest
-	4,  // 19: quipu.v1.StandbyService.DescribeStandby:output_type -> quipu.v1.DescribeStandbyResponse
-	6,  // 20: quipu.v1.StandbyService.Switchover:output_type -> quipu.v1.SwitchoverResponse
-	8,  // 21: quipu.v1.StandbyService.Failover:output_type -> quipu.v1.FailoverResponse
-	10, // 22: quipu.v1.StandbyService.ResyncStandby:output_type -> quipu.v1.ResyncStandbyResponse
-	12, // 23: quipu.v1.StandbyService.DetachStandby:output_type -> quipu.v1.DetachStandbyResponse
-	15, // 24: quipu.v1.StandbyService.ListDiverged:output_type -> quipu.v1.ListDivergedResponse
-	17, // 25: quipu.v1.StandbyService.ResendDiverged:output_type -> quipu.v1.ResendDivergedResponse
-	19, // 26: quipu.v1.PairService.WatchPeer:output_type -> quipu.v1.WatchPeerResponse
-	21, // 27: quipu.v1.PairService.GetDefinitions:output_type -> quipu.v1.GetDefinitionsResponse
-	19, // [19:28] is the sub-list for method output_type
-	10, // [10:19] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	25, // 7: quipu.v1.FailoverResponse.differences:type_name -> quipu.v1.Finding
+	16, // 8: quipu.v1.ListDivergedResponse.topics:type_name -> quipu.v1.DivergedTopic
+	2,  // 9: quipu.v1.WatchPeerRequest.known:type_name -> quipu.v1.ClusterStatus
+	2,  // 10: quipu.v1.WatchPeerResponse.status:type_name -> quipu.v1.ClusterStatus
+	3,  // 11: quipu.v1.StandbyService.DescribeStandby:input_type -> quipu.v1.DescribeStandbyRequest
+	5,  // 12: quipu.v1.StandbyService.Switchover:input_type -> quipu.v1.SwitchoverRequest
+	7,  // 13: quipu.v1.StandbyService.Failover:input_type -> quipu.v1.FailoverRequest
+	9,  // 14: quipu.v1.StandbyService.FencePrimary:input_type -> quipu.v1.FencePrimaryRequest
+	11, // 15: quipu.v1.StandbyService.ResyncStandby:input_type -> quipu.v1.ResyncStandbyRequest
+	13, // 16: quipu.v1.StandbyService.DetachStandby:input_type -> quipu.v1.DetachStandbyRequest
+	15, // 17: quipu.v1.StandbyService.ListDiverged:input_type -> quipu.v1.ListDivergedRequest
+	18, // 18: quipu.v1.StandbyService.ResendDiverged:input_type -> quipu.v1.ResendDivergedRequest
+	20, // 19: quipu.v1.PairService.WatchPeer:input_type -> quipu.v1.WatchPeerRequest
+	22, // 20: quipu.v1.PairService.GetDefinitions:input_type -> quipu.v1.GetDefinitionsRequest
+	4,  // 21: quipu.v1.StandbyService.DescribeStandby:output_type -> quipu.v1.DescribeStandbyResponse
+	6,  // 22: quipu.v1.StandbyService.Switchover:output_type -> quipu.v1.SwitchoverResponse
+	8,  // 23: quipu.v1.StandbyService.Failover:output_type -> quipu.v1.FailoverResponse
+	10, // 24: quipu.v1.StandbyService.FencePrimary:output_type -> quipu.v1.FencePrimaryResponse
+	12, // 25: quipu.v1.StandbyService.ResyncStandby:output_type -> quipu.v1.ResyncStandbyResponse
+	14, // 26: quipu.v1.StandbyService.DetachStandby:output_type -> quipu.v1.DetachStandbyResponse
+	17, // 27: quipu.v1.StandbyService.ListDiverged:output_type -> quipu.v1.ListDivergedResponse
+	19, // 28: quipu.v1.StandbyService.ResendDiverged:output_type -> quipu.v1.ResendDivergedResponse
+	21, // 29: quipu.v1.PairService.WatchPeer:output_type -> quipu.v1.WatchPeerResponse
+	23, // 30: quipu.v1.PairService.GetDefinitions:output_type -> quipu.v1.GetDefinitionsResponse
+	21, // [21:31] is the sub-list for method output_type
+	11, // [11:21] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_standby_proto_init() }
@@ -1573,13 +1785,15 @@ func file_quipu_v1_standby_proto_init() {
 	file_quipu_v1_access_proto_init()
 	file_quipu_v1_cluster_proto_init()
 	file_quipu_v1_standby_proto_msgTypes[2].OneofWrappers = []any{}
+	file_quipu_v1_standby_proto_msgTypes[6].OneofWrappers = []any{}
+	file_quipu_v1_standby_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_standby_proto_rawDesc), len(file_quipu_v1_standby_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   21,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

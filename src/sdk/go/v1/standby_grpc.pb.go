@@ -24,6 +24,7 @@ const (
 	StandbyService_DescribeStandby_FullMethodName = "/quipu.v1.StandbyService/DescribeStandby"
 	StandbyService_Switchover_FullMethodName      = "/quipu.v1.StandbyService/Switchover"
 	StandbyService_Failover_FullMethodName        = "/quipu.v1.StandbyService/Failover"
+	StandbyService_FencePrimary_FullMethodName    = "/quipu.v1.StandbyService/FencePrimary"
 	StandbyService_ResyncStandby_FullMethodName   = "/quipu.v1.StandbyService/ResyncStandby"
 	StandbyService_DetachStandby_FullMethodName   = "/quipu.v1.StandbyService/DetachStandby"
 	StandbyService_ListDiverged_FullMethodName    = "/quipu.v1.StandbyService/ListDiverged"
@@ -44,6 +45,9 @@ type StandbyServiceClient interface {
 	// Makes this cluster the primary without its peer. Records that were not copied stay in the peer,
 	// which sets them aside when it returns.
 	Failover(ctx context.Context, in *FailoverRequest, opts ...grpc.CallOption) (*FailoverResponse, error)
+	// Makes this primary a standby, although it cannot reach its peer, so that only the peer serves
+	// applications after a failover. Failover undoes it. Has no effect in a standby.
+	FencePrimary(ctx context.Context, in *FencePrimaryRequest, opts ...grpc.CallOption) (*FencePrimaryResponse, error)
 	// Lets a stopped standby follow the primary again. Topics that differ from the primary's are set
 	// aside and copied again.
 	ResyncStandby(ctx context.Context, in *ResyncStandbyRequest, opts ...grpc.CallOption) (*ResyncStandbyResponse, error)
@@ -88,6 +92,16 @@ func (c *standbyServiceClient) Failover(ctx context.Context, in *FailoverRequest
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FailoverResponse)
 	err := c.cc.Invoke(ctx, StandbyService_Failover_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *standbyServiceClient) FencePrimary(ctx context.Context, in *FencePrimaryRequest, opts ...grpc.CallOption) (*FencePrimaryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FencePrimaryResponse)
+	err := c.cc.Invoke(ctx, StandbyService_FencePrimary_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -148,6 +162,9 @@ type StandbyServiceServer interface {
 	// Makes this cluster the primary without its peer. Records that were not copied stay in the peer,
 	// which sets them aside when it returns.
 	Failover(context.Context, *FailoverRequest) (*FailoverResponse, error)
+	// Makes this primary a standby, although it cannot reach its peer, so that only the peer serves
+	// applications after a failover. Failover undoes it. Has no effect in a standby.
+	FencePrimary(context.Context, *FencePrimaryRequest) (*FencePrimaryResponse, error)
 	// Lets a stopped standby follow the primary again. Topics that differ from the primary's are set
 	// aside and copied again.
 	ResyncStandby(context.Context, *ResyncStandbyRequest) (*ResyncStandbyResponse, error)
@@ -176,6 +193,9 @@ func (UnimplementedStandbyServiceServer) Switchover(context.Context, *Switchover
 }
 func (UnimplementedStandbyServiceServer) Failover(context.Context, *FailoverRequest) (*FailoverResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Failover not implemented")
+}
+func (UnimplementedStandbyServiceServer) FencePrimary(context.Context, *FencePrimaryRequest) (*FencePrimaryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FencePrimary not implemented")
 }
 func (UnimplementedStandbyServiceServer) ResyncStandby(context.Context, *ResyncStandbyRequest) (*ResyncStandbyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResyncStandby not implemented")
@@ -260,6 +280,24 @@ func _StandbyService_Failover_Handler(srv interface{}, ctx context.Context, dec 
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(StandbyServiceServer).Failover(ctx, req.(*FailoverRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _StandbyService_FencePrimary_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FencePrimaryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StandbyServiceServer).FencePrimary(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: StandbyService_FencePrimary_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StandbyServiceServer).FencePrimary(ctx, req.(*FencePrimaryRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -354,6 +392,10 @@ var StandbyService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Failover",
 			Handler:    _StandbyService_Failover_Handler,
+		},
+		{
+			MethodName: "FencePrimary",
+			Handler:    _StandbyService_FencePrimary_Handler,
 		},
 		{
 			MethodName: "ResyncStandby",

@@ -672,7 +672,7 @@ func (x *DescribeTopicResponse) GetTopic() *Topic {
 type ListTopicsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Returns only topics whose names begin with this prefix. Internal topics need a prefix that
-	// begins with `__quipu`.
+	// begins with `__quipu`, and those that are set aside one that begins with `__diverged.`.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The maximum number of topics in the response, at most 10,000. 0 means 1,000.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`

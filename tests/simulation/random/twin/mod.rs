@@ -2,7 +2,8 @@
 //!
 //! The same random calls go to a pair and to its twin, a cluster without a standby. Between the
 //! calls, the pair has faults and switchovers. Each result must be the same, and so must all that
-//! clients can see. Finally, the pair fails over, which may set records aside but must lose none.
+//! clients can see. Finally, the pair fails over, and often fails back while the former primary
+//! returns. That may set records aside, but must lose none.
 //!
 //! `restores/changes` has the calls for topics, groups and queues, and `messaging` all others.
 
@@ -19,6 +20,7 @@ use quipu::proto::v1::FailoverRequest;
 use quipu_testing::load::TOPIC;
 use quipu_testing::workloads::clients::Shared;
 use quipu_testing::{Rng, tls};
+use tokio::time::{sleep, timeout};
 
 use self::messaging::Messaging;
 use super::faults::{Fault, Schedule};
@@ -26,7 +28,8 @@ use super::restores::changes::{Application, TOPICS};
 use super::restores::snapshot::Snapshot;
 use crate::cluster::Cluster;
 use crate::kernel::{self, Network};
-use crate::standby::{Pair, diverged, impatient_client, kill, records, resend};
+use crate::node::Node;
+use crate::standby::{Pair, diverged, impatient_client, kill, operator_of, records, resend};
 
 const CALLS: u64 = 70;
 /// The faults that have no effect on what clients see afterwards.
@@ -179,32 +182,76 @@ impl Run {
         self.pair.operator().call(FailoverRequest::default()).await.unwrap();
         self.pair.clusters.swap(0, 1);
         kernel::network(Network::heal);
+        if self.rng.chance(700) {
+            self.fail_back().await;
+        }
         self.pair.bring_back().await;
+        self.expect_kept(&confirmed).await;
+        for cluster in &self.pair.clusters {
+            let operator = operator_of(cluster);
+            for topic in diverged(&operator).await.iter().filter(|it| it.caution.is_empty()) {
+                resend(&operator, topic, false).await.unwrap();
+            }
+        }
+        // Each new copy lets the clusters delete what they have set aside.
+        for _ in 0..2 {
+            self.switch_over().await;
+            self.pair.settle().await;
+            self.expect_kept(&confirmed).await;
+        }
+    }
 
+    /// Loses the new primary at a random moment of the former one's return.
+    async fn fail_back(&mut self) {
+        self.pair.standby().start_all().await;
         let operator = self.pair.operator();
+        if self.rng.chance(700) {
+            // If no topic has diverged, none is copied again.
+            let _ = timeout(Duration::from_secs(5), self.pair.wait_for_new_copy()).await;
+        }
+        sleep(Duration::from_millis(self.rng.below(300) >> self.rng.below(9))).await;
+        if self.rng.chance(300) {
+            for topic in diverged(&operator).await.iter().filter(|it| it.caution.is_empty()) {
+                // A caution can appear as the copy proceeds.
+                let _ = resend(&operator, topic, false).await;
+            }
+        }
+        println!("a second failover");
+        kill(self.pair.primary());
+        self.pair.fail_over_partly().await;
+        if self.rng.chance(500) {
+            self.pair.standby().nodes.iter_mut().for_each(Node::lose_disk);
+        }
+    }
+
+    /// Checks that each record is in the primary, or among those that a cluster lists as missing.
+    async fn expect_kept(&self, confirmed: &BTreeSet<Record>) {
         let mut found = BTreeSet::new();
-        for topic in diverged(&operator).await {
-            println!("{topic:?}");
-            if topic.caution.is_empty() {
-                resend(&operator, &topic, false).await.unwrap();
-            } else {
-                let records = records_of(&operator, &[&topic.name]).await.into_iter();
-                found
-                    .extend(records.map(|(_, key, value)| (topic.former_name.clone(), key, value)));
+        for operator in self.pair.clusters.iter().map(operator_of) {
+            for topic in diverged(&operator).await {
+                println!("{topic:?}");
+                let mut listed = 0;
+                for (_, key, value) in records_of(&operator, &[&topic.name]).await {
+                    found.insert((topic.former_name.clone(), key, value));
+                    listed += 1;
+                }
+                assert!(
+                    listed <= topic.records + topic.shared_records,
+                    "{listed} records are set aside in {topic:?}"
+                );
             }
         }
         found.extend(records_of(&self.client, &TOPICS).await);
         let lost: Vec<_> = confirmed.difference(&found).collect();
         assert!(lost.is_empty(), "{} records are lost, like {:?}", lost.len(), lost[0]);
-        self.switch_over().await;
     }
 }
 
+/// The topic, key and value of a record.
+type Record = (String, Option<Bytes>, Option<Bytes>);
+
 /// Returns the topic, key and value of the records in those of some topics that exist.
-async fn records_of(
-    client: &Client,
-    topics: &[&str],
-) -> BTreeSet<(String, Option<Bytes>, Option<Bytes>)> {
+async fn records_of(client: &Client, topics: &[&str]) -> BTreeSet<Record> {
     let mut found = BTreeSet::new();
     for topic in topics {
         if client.describe_topic(topic).await.is_ok() {

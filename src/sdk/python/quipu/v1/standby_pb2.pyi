@@ -32,7 +32,7 @@ STANDBY_STATE_BEHIND: StandbyState
 STANDBY_STATE_STOPPED: StandbyState
 
 class ClusterStatus(_message.Message):
-    __slots__ = ("cluster_id", "name", "role", "pair_id", "peer_id", "epoch", "takeovers", "switchover_token", "switchover_epoch", "sync_count", "digest", "skips_max", "level", "supported_level", "settings", "relies_on_bucket", "diverged_topics", "finalize_after_ms")
+    __slots__ = ("cluster_id", "name", "role", "pair_id", "peer_id", "epoch", "takeovers", "switchover_token", "switchover_epoch", "sync_count", "digest", "skips_max", "level", "supported_level", "settings", "relies_on_bucket", "diverged_topics", "finalize_after_ms", "node_count", "is_incomplete")
     class SettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +58,8 @@ class ClusterStatus(_message.Message):
     RELIES_ON_BUCKET_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_TOPICS_FIELD_NUMBER: _ClassVar[int]
     FINALIZE_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    NODE_COUNT_FIELD_NUMBER: _ClassVar[int]
+    IS_INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     name: str
     role: ClusterRole
@@ -76,7 +78,9 @@ class ClusterStatus(_message.Message):
     relies_on_bucket: bool
     diverged_topics: int
     finalize_after_ms: int
-    def __init__(self, cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., role: _Optional[_Union[ClusterRole, str]] = ..., pair_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., epoch: _Optional[int] = ..., takeovers: _Optional[int] = ..., switchover_token: _Optional[str] = ..., switchover_epoch: _Optional[int] = ..., sync_count: _Optional[int] = ..., digest: _Optional[bytes] = ..., skips_max: _Optional[int] = ..., level: _Optional[int] = ..., supported_level: _Optional[int] = ..., settings: _Optional[_Mapping[str, str]] = ..., relies_on_bucket: _Optional[bool] = ..., diverged_topics: _Optional[int] = ..., finalize_after_ms: _Optional[int] = ...) -> None: ...
+    node_count: int
+    is_incomplete: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., name: _Optional[str] = ..., role: _Optional[_Union[ClusterRole, str]] = ..., pair_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., epoch: _Optional[int] = ..., takeovers: _Optional[int] = ..., switchover_token: _Optional[str] = ..., switchover_epoch: _Optional[int] = ..., sync_count: _Optional[int] = ..., digest: _Optional[bytes] = ..., skips_max: _Optional[int] = ..., level: _Optional[int] = ..., supported_level: _Optional[int] = ..., settings: _Optional[_Mapping[str, str]] = ..., relies_on_bucket: _Optional[bool] = ..., diverged_topics: _Optional[int] = ..., finalize_after_ms: _Optional[int] = ..., node_count: _Optional[int] = ..., is_incomplete: _Optional[bool] = ...) -> None: ...
 
 class DescribeStandbyRequest(_message.Message):
     __slots__ = ("is_brief",)
@@ -125,12 +129,26 @@ class FailoverRequest(_message.Message):
     def __init__(self, is_partial: _Optional[bool] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class FailoverResponse(_message.Message):
-    __slots__ = ("before", "aborted_partitions")
+    __slots__ = ("before", "aborted_partitions", "copied_until_ms", "differences")
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     ABORTED_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    COPIED_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
     before: DescribeStandbyResponse
     aborted_partitions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, before: _Optional[_Union[DescribeStandbyResponse, _Mapping]] = ..., aborted_partitions: _Optional[_Iterable[str]] = ...) -> None: ...
+    copied_until_ms: int
+    differences: _containers.RepeatedCompositeFieldContainer[_cluster_pb2.Finding]
+    def __init__(self, before: _Optional[_Union[DescribeStandbyResponse, _Mapping]] = ..., aborted_partitions: _Optional[_Iterable[str]] = ..., copied_until_ms: _Optional[int] = ..., differences: _Optional[_Iterable[_Union[_cluster_pb2.Finding, _Mapping]]] = ...) -> None: ...
+
+class FencePrimaryRequest(_message.Message):
+    __slots__ = ("validate_only",)
+    VALIDATE_ONLY_FIELD_NUMBER: _ClassVar[int]
+    validate_only: bool
+    def __init__(self, validate_only: _Optional[bool] = ...) -> None: ...
+
+class FencePrimaryResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ResyncStandbyRequest(_message.Message):
     __slots__ = ()
@@ -155,20 +173,28 @@ class ListDivergedRequest(_message.Message):
     def __init__(self, page_token: _Optional[str] = ...) -> None: ...
 
 class DivergedTopic(_message.Message):
-    __slots__ = ("name", "former_name", "partitions", "records", "processed_records", "caution")
+    __slots__ = ("name", "former_name", "partitions", "records", "processed_records", "caution", "unprocessed_records", "unprocessed_caution", "is_deleted", "shared_records")
     NAME_FIELD_NUMBER: _ClassVar[int]
     FORMER_NAME_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     PROCESSED_RECORDS_FIELD_NUMBER: _ClassVar[int]
     CAUTION_FIELD_NUMBER: _ClassVar[int]
+    UNPROCESSED_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    UNPROCESSED_CAUTION_FIELD_NUMBER: _ClassVar[int]
+    IS_DELETED_FIELD_NUMBER: _ClassVar[int]
+    SHARED_RECORDS_FIELD_NUMBER: _ClassVar[int]
     name: str
     former_name: str
     partitions: _containers.RepeatedScalarFieldContainer[int]
     records: int
     processed_records: int
     caution: str
-    def __init__(self, name: _Optional[str] = ..., former_name: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., records: _Optional[int] = ..., processed_records: _Optional[int] = ..., caution: _Optional[str] = ...) -> None: ...
+    unprocessed_records: int
+    unprocessed_caution: str
+    is_deleted: bool
+    shared_records: int
+    def __init__(self, name: _Optional[str] = ..., former_name: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., records: _Optional[int] = ..., processed_records: _Optional[int] = ..., caution: _Optional[str] = ..., unprocessed_records: _Optional[int] = ..., unprocessed_caution: _Optional[str] = ..., is_deleted: _Optional[bool] = ..., shared_records: _Optional[int] = ...) -> None: ...
 
 class ListDivergedResponse(_message.Message):
     __slots__ = ("topics", "next_page_token")
@@ -179,14 +205,16 @@ class ListDivergedResponse(_message.Message):
     def __init__(self, topics: _Optional[_Iterable[_Union[DivergedTopic, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ResendDivergedRequest(_message.Message):
-    __slots__ = ("topic", "partition", "force")
+    __slots__ = ("topic", "partition", "force", "unprocessed_only")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    UNPROCESSED_ONLY_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     force: bool
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., force: _Optional[bool] = ...) -> None: ...
+    unprocessed_only: bool
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., force: _Optional[bool] = ..., unprocessed_only: _Optional[bool] = ...) -> None: ...
 
 class ResendDivergedResponse(_message.Message):
     __slots__ = ("records", "is_complete")
@@ -209,19 +237,23 @@ class WatchPeerResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[ClusterStatus, _Mapping]] = ...) -> None: ...
 
 class GetDefinitionsRequest(_message.Message):
-    __slots__ = ("cluster_id", "sync_count")
+    __slots__ = ("cluster_id", "sync_count", "known_digest")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SYNC_COUNT_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_DIGEST_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     sync_count: int
-    def __init__(self, cluster_id: _Optional[str] = ..., sync_count: _Optional[int] = ...) -> None: ...
+    known_digest: bytes
+    def __init__(self, cluster_id: _Optional[str] = ..., sync_count: _Optional[int] = ..., known_digest: _Optional[bytes] = ...) -> None: ...
 
 class GetDefinitionsResponse(_message.Message):
-    __slots__ = ("part", "sync_count", "digest")
+    __slots__ = ("part", "sync_count", "digest", "base_digest")
     PART_FIELD_NUMBER: _ClassVar[int]
     SYNC_COUNT_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     part: bytes
     sync_count: int
     digest: bytes
-    def __init__(self, part: _Optional[bytes] = ..., sync_count: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
+    base_digest: bytes
+    def __init__(self, part: _Optional[bytes] = ..., sync_count: _Optional[int] = ..., digest: _Optional[bytes] = ..., base_digest: _Optional[bytes] = ...) -> None: ...

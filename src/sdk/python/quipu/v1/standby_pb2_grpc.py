@@ -50,6 +50,11 @@ class StandbyServiceStub:
                 request_serializer=quipu_dot_v1_dot_standby__pb2.FailoverRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_standby__pb2.FailoverResponse.FromString,
                 _registered_method=True)
+        self.FencePrimary = channel.unary_unary(
+                '/quipu.v1.StandbyService/FencePrimary',
+                request_serializer=quipu_dot_v1_dot_standby__pb2.FencePrimaryRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_standby__pb2.FencePrimaryResponse.FromString,
+                _registered_method=True)
         self.ResyncStandby = channel.unary_unary(
                 '/quipu.v1.StandbyService/ResyncStandby',
                 request_serializer=quipu_dot_v1_dot_standby__pb2.ResyncStandbyRequest.SerializeToString,
@@ -94,6 +99,14 @@ class StandbyServiceServicer:
     def Failover(self, request, context):
         """Makes this cluster the primary without its peer. Records that were not copied stay in the peer,
         which sets them aside when it returns.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FencePrimary(self, request, context):
+        """Makes this primary a standby, although it cannot reach its peer, so that only the peer serves
+        applications after a failover. Failover undoes it. Has no effect in a standby.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,6 +159,11 @@ def add_StandbyServiceServicer_to_server(servicer, server):
                     servicer.Failover,
                     request_deserializer=quipu_dot_v1_dot_standby__pb2.FailoverRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_standby__pb2.FailoverResponse.SerializeToString,
+            ),
+            'FencePrimary': grpc.unary_unary_rpc_method_handler(
+                    servicer.FencePrimary,
+                    request_deserializer=quipu_dot_v1_dot_standby__pb2.FencePrimaryRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_standby__pb2.FencePrimaryResponse.SerializeToString,
             ),
             'ResyncStandby': grpc.unary_unary_rpc_method_handler(
                     servicer.ResyncStandby,
@@ -250,6 +268,33 @@ class StandbyService:
             '/quipu.v1.StandbyService/Failover',
             quipu_dot_v1_dot_standby__pb2.FailoverRequest.SerializeToString,
             quipu_dot_v1_dot_standby__pb2.FailoverResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FencePrimary(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quipu.v1.StandbyService/FencePrimary',
+            quipu_dot_v1_dot_standby__pb2.FencePrimaryRequest.SerializeToString,
+            quipu_dot_v1_dot_standby__pb2.FencePrimaryResponse.FromString,
             options,
             channel_credentials,
             insecure,
