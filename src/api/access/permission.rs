@@ -93,6 +93,12 @@ fn find_denied(state: &State, user: &User, need: &Need<'_>, is_newest: bool) -> 
             // serve its topics.
             None => Some(String::new()),
         },
+        Object::Deleted
+            if need.permission == Permission::Group
+                && is_of_foreign_link(state, user, &need.name) =>
+        {
+            Some(need.name.to_string())
+        }
         Object::OwnTopics if has(need.permission, &need.name) => None,
         Object::OwnTopics => match state.groups().named(&need.name) {
             Some(group) => state.own_topics(group).next().map(|_| group.name.clone()),
@@ -141,6 +147,14 @@ pub(super) fn shows_its_topics(state: &State, user: &User, group: &Group) -> boo
     group.mode() != Mode::Link && may(state, user, Permission::Group, Action::See, &group.name)
 }
 
+/// Returns true for the group of another cluster that copies topics which a user may not read. The
+/// user of one link may use the groups of all links, but must neither see nor free those topics.
+pub(super) fn is_of_foreign_link(state: &State, user: &User, group: &str) -> bool {
+    let Some(group) = state.defined_groups().named(group) else { return false };
+    let may_read = |entry: &String| may(state, user, Permission::Read, Action::See, entry);
+    group.mode() == Mode::Link && !group.topics.iter().all(may_read)
+}
+
 /// Returns true for the topics that a user sees in lists, whether they exist or not.
 fn may_describe_topic(state: &State, user: &User, name: &str) -> bool {
     if user.sees_all() || may_use_topic(state, user, name) {
@@ -162,7 +176,10 @@ fn may_describe_group(state: &State, user: &User, name: &str) -> bool {
         return true;
     }
     // `User::may` would take the empty name for "any group".
-    if !name.is_empty() && may(state, user, Permission::Group, Action::See, name) {
+    if !name.is_empty()
+        && may(state, user, Permission::Group, Action::See, name)
+        && !is_of_foreign_link(state, user, name)
+    {
         return true;
     }
     if user.has_describe(KafkaAcl::GROUP, name) {

@@ -11,7 +11,7 @@ use quipu_engine::group::subscription::{is_pattern, matches};
 use quipu_protocol::proto::access::Permission::{self, Manage};
 use quipu_protocol::proto::v1::{DescribeNodeResponse, Finding};
 
-use super::permission::{may_use_topic, shows_its_topics};
+use super::permission::{is_of_foreign_link, may_use_topic, shows_its_topics};
 use super::reach::{Action, may};
 
 /// The part of a cluster that a client sees.
@@ -108,7 +108,7 @@ impl View {
     }
 
     /// Returns true if the user has a permission for a topic, or reads the topic through a group.
-    pub(crate) fn has_topic(&self, name: &str) -> bool {
+    pub fn has_topic(&self, name: &str) -> bool {
         let Some(view) = &self.limited else { return true };
         may_use_topic(&self.state, &view.user, name)
             || view.topics.contains(name)
@@ -125,7 +125,8 @@ impl View {
     /// topic affects the group.
     pub(crate) fn has_group(&self, group: &Group) -> bool {
         let Some(view) = &self.limited else { return true };
-        if may(&self.state, &view.user, Permission::Group, Action::See, &group.name)
+        if (may(&self.state, &view.user, Permission::Group, Action::See, &group.name)
+            && !is_of_foreign_link(&self.state, &view.user, &group.name))
             || view.user.has_describe(KafkaAcl::GROUP, &group.name)
         {
             return true;
