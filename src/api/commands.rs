@@ -27,6 +27,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::leaders::{self, Kind};
 use crate::peer::{CallError, RequestContext};
+use crate::topic::recopy;
 
 /// Applies commands in partitions, each at its leader. Returns the results in the order of the
 /// commands.
@@ -134,6 +135,9 @@ async fn apply_local(
     mut command: Command,
 ) -> Result<CommandApplied, Error> {
     let none = CommandApplied::default();
+    if let Some(applied) = recopy::adapt(context, handle, &mut command).await? {
+        return Ok(applied);
+    }
     let mut reply = handle.command(command.clone()).await;
     // The coordinator of transactions needs a new producer id only for a new transactional id, or
     // after its last epoch. So this node gets an id only after the partition has asked for one.

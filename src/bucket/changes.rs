@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use prost::Message;
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{Checkpoint, Command, CommandKind, Topic};
+use quipu_engine::cluster::command::{Checkpoint, Command, CommandKind, DeleteMirror, Topic};
 use quipu_engine::migration;
 use quipu_engine::partition::archive::{CLOCK_JUMP_MS, seal};
 use quipu_engine::storage::{Entry, Kind};
@@ -50,7 +50,12 @@ impl Changes {
         let commands = self.entries.iter().filter_map(|change| change.command.clone());
         commands.filter_map(|command| Command::decode(command).ok()?.kind).find_map(|kind| {
             match kind {
-                CommandKind::DeleteTopic(delete) if delete.id == topic.id => delete.began_ms,
+                CommandKind::DeleteTopic(delete)
+                | CommandKind::DeleteMirror(DeleteMirror { delete, .. })
+                    if delete.id == topic.id =>
+                {
+                    delete.began_ms
+                }
                 CommandKind::DeleteGroup(delete) if Some(delete.id) == topic.owner => {
                     delete.began_ms
                 }

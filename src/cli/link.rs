@@ -256,7 +256,7 @@ impl Create {
             self.name
         ))?;
         if created.topic_count == 0 && created.existing_topics.is_empty() {
-            output.line("no topic matches yet; a link does not copy its origin's own mirrors")?;
+            output.line("no topic matches yet")?;
         }
         print_existing(&created.existing_topics, output)
     }
@@ -282,13 +282,9 @@ struct LinkStatus {
     link: ApiMessage,
 }
 
-fn lag_of(partition: &MirroredPartition) -> u64 {
-    partition.origin_high_watermark.saturating_sub(partition.end_offset)
-}
-
 /// Describes the records that the mirrors of a link would lack for good if it ended now.
 fn loss_of(status: &DescribeLinkResponse) -> Option<String> {
-    let lag: u64 = status.partitions.iter().map(lag_of).sum();
+    let lag: u64 = status.partitions.iter().map(MirroredPartition::lag).sum();
     let lacking = if status.origin_error.is_some() {
         "The origin does not answer, so the mirrors may lack records".to_owned()
     } else if lag > 0 {
@@ -339,7 +335,7 @@ fn print_status(
         None if status.origin_error.is_some() => state_name(MirrorState::Connecting),
         None => "NO_TOPICS",
     };
-    let lag_records = partitions.iter().map(lag_of).sum();
+    let lag_records = partitions.iter().map(MirroredPartition::lag).sum();
     let lag_ms = partitions.iter().map(|partition| partition.lag_ms).max().unwrap_or(0);
     if output.format == Format::Json {
         let link = ApiMessage::of(status);
@@ -373,7 +369,7 @@ fn print_status(
             partition.partition.to_string(),
             state_name(partition.state()).to_owned(),
             partition.end_offset.to_string(),
-            lag_of(partition).to_string(),
+            partition.lag().to_string(),
             message,
         ]);
     }
@@ -385,6 +381,12 @@ fn print_status(
         output.line(&format!("\n{topic}: {remedy}"))?;
     }
     print_existing(&status.existing_topics, output)?;
+    if !status.third_party_topics.is_empty() {
+        let topics = status.third_party_topics.join(", ");
+        output.line(&format!(
+            "not copied, because the other cluster itself mirrors them: {topics}"
+        ))?;
+    }
     status.origin_error.as_ref().map_or(Ok(()), |error| output.line(&error.message))
 }
 

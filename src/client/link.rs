@@ -116,7 +116,11 @@ impl Client {
         let mut topics = Vec::new();
         let mut page_token = String::new();
         loop {
-            let request = api::DescribeOriginRequest { page_token, cluster_id: cluster_id.clone() };
+            let request = api::DescribeOriginRequest {
+                page_token,
+                cluster_id: cluster_id.clone(),
+                with_mirrors: true,
+            };
             let page = self.call(request).await?;
             topics.extend(page.topics);
             if page.next_page_token.is_empty() {

@@ -386,7 +386,7 @@ fn dispatch(call: Call) -> Answering {
             caller.check(&request).await?;
             standby::definitions::send(&state, request).await
         }),
-        Method::DescribeOrigin => unary!(call, quipu_link::origin::describe),
+        Method::DescribeOrigin => list!(call, quipu_link::origin::describe),
         Method::KeepRecords => unary!(call, quipu_link::progress::keep_records),
         Method::ReportMirrors => unary!(call, quipu_link::progress::report),
         Method::Pull => call.stream(async |state, caller, request, stream| {

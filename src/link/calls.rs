@@ -11,10 +11,11 @@ use quipu_engine::cluster::command::{CommandKind, Link, LinkAccess, RemoveLink, 
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::link_group_name;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, KeepRecordsRequest};
+use quipu_protocol::types::text::count;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::follow::{existing_topics, needed_topics, selected};
+use super::follow::{existing_topics, needed_topics, selected, third_party_topics};
 use super::source::{Origin, client_config, connect, is_source_of, unreachable};
 use super::standby;
 
@@ -55,6 +56,7 @@ pub async fn create(
         access,
     };
     link.set_servers(&origin.servers);
+    check_copies_all(context, &state, &link, &origin)?;
     let existing_topics = existing_topics(&state, &link, &origin);
     let mut copied = selected(&link, &origin);
     copied.retain(|topic| !existing_topics.contains(&topic.name));
@@ -73,6 +75,23 @@ pub async fn create(
         context.propose(CommandKind::SetLink(SetLink { link, previous: None })).await?;
     }
     Ok(response)
+}
+
+/// Refuses a link that selects topics which it cannot copy, because they are mirrors in the origin.
+fn check_copies_all(
+    context: &Context,
+    state: &State,
+    link: &Link,
+    origin: &Origin,
+) -> Result<(), Error> {
+    let topics = third_party_topics(context, state, link, origin);
+    let Some(first) = topics.first() else { return Ok(()) };
+    Err(Error::Precondition(format!(
+        "the link selects {} that the other cluster itself mirrors, such as {first}, but a link \
+         copies no mirrors; first create a link to the cluster in which they are written, or leave \
+         them out with --exclude",
+        count(topics.len() as u64, "topic")
+    )))
 }
 
 /// Lets the origin keep the records that a link needs, before the link is stored. The origin
@@ -121,6 +140,9 @@ pub async fn alter(
         if other_cluster(context, &origin)? != planned.cluster.uuid() {
             let expected = format!("addresses of the same cluster, {}", planned.cluster.uuid());
             return Err(Error::field("servers", expected));
+        }
+        if copies_more {
+            check_copies_all(context, &state, &planned, &origin)?;
         }
         keep_records(context, &planned, &origin).await?;
     }
@@ -222,17 +244,22 @@ pub async fn delete(
     let cluster_id = cluster.to_string();
     let request =
         KeepRecordsRequest { cluster_id, renamed: is_renamed, ..KeepRecordsRequest::default() };
-    let config = client_config(&link.servers, link.access.as_ref());
-    let config = ClientConfig { timeout: RELEASE_TIMEOUT, ..config };
-    let released = match Client::new(config) {
-        Ok(client) => client.keep_records(request).await,
-        Err(error) => Err(error),
-    };
-    let failed = released.err().map(|error| unreachable(&link.servers, &error).detail());
     Ok(api::DeleteLinkResponse {
-        origin_error: failed,
+        origin_error: release(context, &link, request).await.err().map(|error| error.detail()),
         group: link_group_name(cluster, is_renamed),
     })
+}
+
+/// Sends the origin of a deleted link the request that frees its records.
+async fn release(context: &Context, link: &Link, request: KeepRecordsRequest) -> Result<(), Error> {
+    let failed = |error| unreachable(&link.servers, &error);
+    let config = client_config(&link.servers, link.access.as_ref());
+    let client =
+        Client::new(ClientConfig { timeout: RELEASE_TIMEOUT, ..config }).map_err(failed)?;
+    // DURABILITY: a restored origin has a new id, and keeps the uncopied records for the link that
+    // replaces this one.
+    Origin::of(context, &client).await.map_err(failed)?.check(link)?;
+    client.keep_records(request).await.map_err(failed)
 }
 
 /// Checks that the user of a link may tell the origin which records this cluster needs.

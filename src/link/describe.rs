@@ -10,10 +10,11 @@ use quipu_engine::cluster::command::{Link, topic_of};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::partition::Handle;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
+use quipu_protocol::skips::SKIP_OFFSETS;
 use tokio::time::timeout;
 
 use super::calls::shown;
-use super::follow::{existing_topics, other_topics};
+use super::follow::{existing_topics, other_topics, third_party_topics};
 use super::source::{Origin, PRIMARY, RESPONSE_TIMEOUT, is_primary, is_source_of, sources};
 
 /// Time limit for the response of another node.
@@ -75,6 +76,7 @@ pub(super) async fn describe_all(
     match origin.and_then(|origin| origin.check(&link).map(|()| origin)) {
         Ok(origin) => {
             response.existing_topics = existing_topics(&state, &link, &origin);
+            response.third_party_topics = third_party_topics(context, &state, &link, &origin);
             response.other_topics = other_topics(&link, &origin);
         }
         Err(error) => response.origin_error = Some(error.detail()),
@@ -173,7 +175,7 @@ fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
 /// Describes the mirrors of a link whose partitions this node leads. Asks no other node.
 async fn describe_own(context: &Context, state: &State, link: &Link) -> api::DescribeLinkResponse {
     let mut response = api::DescribeLinkResponse { link: Some(shown(link)), ..Default::default() };
-    for (log, status) in context.mirrors().all() {
+    for (log, mut status) in context.mirrors().all() {
         let Some((topic_id, partition)) = topic_of(log) else { continue };
         let Some(topic) = state.topic(topic_id) else { continue };
         if !is_source_of(link, topic) {
@@ -195,6 +197,11 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             None if is_damaged => (MirrorState::Damaged, Some(damaged_here(link, &topic.name))),
             failure => (status.state(), failure.map(|(_, error)| error)),
         };
+        let error = error.or_else(|| status.report_error.clone());
+        // A node that has restarted knows the copied skips before the origin answers.
+        if status.skips.is_empty() && status.end_offset >= SKIP_OFFSETS {
+            status.skips = handle.skips().await.unwrap_or_default();
+        }
         response.partitions.push(api::MirroredPartition {
             topic: topic.name.clone(),
             partition,
@@ -213,6 +220,7 @@ async fn describe_own(context: &Context, state: &State, link: &Link) -> api::Des
             missed_offset: gap.map_or(0, |gap| gap.first_offset),
             missed_time_ms: gap.map_or(0, |gap| gap.time_ms),
             confirmed_version: status.confirmed_version,
+            skips: status.skips,
         });
     }
     response

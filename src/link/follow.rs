@@ -20,6 +20,7 @@ use uuid::Uuid;
 use super::CHECK_INTERVAL;
 use super::calls::change;
 use super::source::{Origin, Source, unreachable};
+use super::standby::pair_id;
 
 /// Interval at which the topics of an origin are compared with the local ones.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -130,6 +131,26 @@ pub(super) fn existing_topics(state: &State, link: &Link, origin: &Origin) -> Ve
     taken.map(|topic| topic.name.clone()).take(EXISTING_TOPICS_MAX).collect()
 }
 
+/// Returns up to 1,000 selected topics that this cluster lacks because they are mirrors in the
+/// origin. Mirrors of its own topics do not count, and neither do those that another link copies
+/// from their own cluster.
+pub(super) fn third_party_topics(
+    context: &Context,
+    state: &State,
+    link: &Link,
+    origin: &Origin,
+) -> Vec<String> {
+    let own_id = pair_id(context, state).uuid().to_string();
+    let roots = state.linked_topics().filter_map(|topic| Some(topic.origin()?.root.uuid()));
+    let copied: HashSet<_> = roots.collect();
+    let is_lacking = |mirror: &&api::OriginTopic| {
+        let is_copied = Uuid::try_parse(&mirror.root_id).is_ok_and(|root| copied.contains(&root));
+        link.selects(&mirror.name) && mirror.mirrored_cluster_id != own_id && !is_copied
+    };
+    let lacking = origin.mirrors.iter().filter(is_lacking);
+    lacking.map(|mirror| mirror.name.clone()).take(EXISTING_TOPICS_MAX).collect()
+}
+
 /// Returns the topics of the origin that the link neither copies nor excludes.
 pub(super) fn other_topics(link: &Link, origin: &Origin) -> Vec<String> {
     let copied: BTreeSet<_> = selected(link, origin).into_iter().map(|topic| &topic.name).collect();
@@ -150,13 +171,11 @@ async fn follow(
 ) -> Result<(), Error> {
     origin.check(link)?;
     let state = context.local_state()?;
-    let not_mirrored = existing_topics(&state, link, origin).len();
+    let not_mirrored = existing_topics(&state, link, origin).len()
+        + third_party_topics(context, &state, link, origin).len();
     context.mirrors().note_not_mirrored(&link.name, not_mirrored as u64);
     let mut result = keep_records(context, client, link, origin).await;
     result = result.and(follow_addresses(context, link, origin).await);
-    if link.is_paused {
-        return result;
-    }
     for topic in selected(link, origin) {
         result = result.and(follow_topic(context, link, topic).await);
     }
@@ -187,11 +206,33 @@ async fn follow_topic(
         // `existing_topics` reports that.
         return Ok(());
     }
+    let known = state.topic_named(&link.mirror_name(&topic.name));
+    if link.is_paused {
+        let Some(known) = known else { return Ok(()) };
+        return follow_takeover(context, known, topic).await;
+    }
     let settings = Settings::of_origin(&topic.config)?;
-    match state.topic_named(&link.mirror_name(&topic.name)) {
+    match known {
         Some(known) => adapt(context, &state, known, topic, settings).await,
         None => create(context, &state, link, topic, settings).await,
     }
+}
+
+/// Gives a paused mirror the id that its topic has after a takeover in the origin. Under the former
+/// id, the topic would seem deleted, and the mirror complete.
+async fn follow_takeover(
+    context: &Context,
+    known: &Topic,
+    topic: &api::OriginTopic,
+) -> Result<(), Error> {
+    let origin_id = parse_id(&topic.id)?;
+    let Some(OriginTopic { config, topic: Some(id), .. }) = known.origin() else { return Ok(()) };
+    if id == origin_id {
+        return Ok(());
+    }
+    let alter =
+        AlterMirror { id: known.id, config, settings: known.origin_settings.clone(), origin_id };
+    context.propose(CommandKind::AlterMirror(alter)).await.map(drop)
 }
 
 /// Lets the origin keep the records that this cluster needs.

@@ -9,6 +9,7 @@
 //! | `schedule` | runs a mirror for each copied partition that this node leads |
 //! | `mirror` | copies one partition |
 //! | `reports` | reports the mirrors to their origins, and measures what they lack |
+//! | `queues` | lets queues continue in a mirror that is copied again |
 //! | `describe` | the state of the mirrors, collected from all nodes |
 //! | `roles` | writes the roles of topics to the logs of their partitions |
 //! | `origin` | the other side: sends topics and logs to other clusters |
@@ -31,6 +32,7 @@ pub(crate) mod follow;
 mod mirror;
 pub mod origin;
 pub mod progress;
+mod queues;
 pub mod reports;
 pub(crate) mod roles;
 mod schedule;
@@ -74,6 +76,7 @@ pub fn start_tasks(context: &Context, tasks: &mut JoinSet<()>) {
     tasks.spawn(runner.guard("link_followers", follow::follow_links(context.clone())));
     tasks.spawn(runner.run(schedule::MirrorTasks::new(context)));
     tasks.spawn(runner.run(reports::Reporters::new(context)));
+    tasks.spawn(runner.run(queues::ContinuedQueues::new(context)));
     standby::start_tasks(context, tasks);
     tasks.spawn(runner.run(roles::Roles::new(context)));
 }

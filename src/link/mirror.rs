@@ -32,6 +32,7 @@ use quipu_engine::storage;
 use quipu_protocol::proto::v1::{
     self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
 };
+use quipu_protocol::skips;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -169,8 +170,8 @@ impl Mirror {
             };
             self.context.mirrors().update(log, |status| {
                 status.note_failure(failure.state(), failure.detail());
-                status.diverged_offset = diverged_offset;
                 if diverged_offset.is_some() {
+                    status.diverged_offset = diverged_offset;
                     status.end_offset = self.job.handle.reader().log_end_offset();
                     status.confirmed_version = self.job.role_version;
                 }
@@ -357,7 +358,8 @@ impl Mirror {
         let end_offset = start_offset.min(origin_log_start);
         // A standby misses nothing, because it deletes all that its primary deletes.
         let is_standby = is_primary(&self.job.link);
-        let missed = if is_standby { 0 } else { end_offset.saturating_sub(first_offset) };
+        let skips = self.context.mirrors().get(self.job.handle.log()).map_or_default(|it| it.skips);
+        let missed = if is_standby { 0 } else { skips::count(&skips, first_offset..end_offset) };
         if missed > 0 {
             let (topic, partition) = topic_of(self.job.handle.log()).expect("a mirror has a topic");
             let gap =
@@ -570,7 +572,7 @@ impl Mirror {
         let remedy = format!(
             "the origin has continued without records that are only here; if you need them, save \
              them with `quipu topic export {topic} FILE`; then run `quipu topic delete {topic}`; \
-             the link copies the topic again, and its groups read it again from the start"
+             the link copies the topic again, and its groups continue after the common records"
         );
         // Records before the start of the log can have diverged, too, and live on in a queue.
         let from = if from <= self.job.handle.log_start() { 0 } else { from };
@@ -598,6 +600,7 @@ impl Mirror {
         self.context.mirrors().count(&self.job.link.name, received_bytes, 0);
         self.context.mirrors().update(self.job.handle.log(), |status| {
             status.failure = None;
+            status.diverged_offset = None;
             status.is_open = true;
             status.confirmed_version = self.job.role_version;
             status.contact = std::time::Instant::now();
@@ -607,6 +610,7 @@ impl Mirror {
                 status.append_time_ms = append_time_at(&self.job.handle, position);
             }
             if let Some(response) = response {
+                status.note_skips(&response.skips);
                 // The response can have waited on the way, behind a limit or a slow line.
                 status.high_watermark = status.high_watermark.max(response.high_watermark);
             }

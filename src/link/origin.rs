@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 
 use futures_util::stream::{StreamExt as _, unfold};
+use quipu_api::access::View;
 use quipu_api::lifetime::{Lifetime, Messages, StreamContext};
 use quipu_api::page::Page;
-use quipu_api::peer::{self, RequestContext};
+use quipu_api::peer;
 use quipu_api::topic_settings::Settings;
 use quipu_api::{Context, Error, Freshness, Route};
 use quipu_engine::cluster::command::{Id, PartitionAddition, Topic, topic_of};
@@ -19,6 +20,7 @@ use quipu_engine::partition::{
 use quipu_engine::raft::ReplicaStatus;
 use quipu_engine::storage::{self, Access, Entry, LogReader, Tip};
 use quipu_protocol::proto::{Method, v1 as api};
+use quipu_protocol::skips::SKIP_OFFSETS;
 use quipu_protocol::types::{LogId, NodeId, now_ms};
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -33,12 +35,12 @@ const ENTRIES_BYTES: usize = 128 << 10;
 /// Size of a piece of a partition's state.
 const STATE_BYTES: usize = 1 << 20;
 
-/// Lists the topics that a link can copy. Mirror topics are left out, so that links cannot form
-/// endless loops.
+/// Lists the topics that the user sees, for a link. A link copies no mirror topics, so that links
+/// cannot form endless loops.
 pub async fn describe(
     context: &Context,
+    view: &View,
     request: api::DescribeOriginRequest,
-    _: RequestContext,
 ) -> Result<api::DescribeOriginResponse, Error> {
     if Uuid::try_parse(&request.cluster_id).is_err() {
         // The caller needs the permission for the group of that cluster. Without a valid id, the
@@ -52,7 +54,13 @@ pub async fn describe(
         ..Default::default()
     };
     let topics = state.topics_from(&request.page_token);
-    let topics = topics.filter(|topic| topic.is_shared() && topic.origin().is_none());
+    let is_visible = |topic: &Topic| {
+        // A link must notice if its user may read only some topics of a queue.
+        let of_queue = state.owner_of(topic).into_iter().flat_map(|queue| state.own_topics(queue));
+        of_queue.chain([topic]).any(|topic| view.has_topic(&topic.name))
+    };
+    let topics = topics.filter(|topic| topic.is_shared() && is_visible(topic));
+    let topics = topics.filter(|topic| request.with_mirrors || topic.origin().is_none());
     let (topics, next) = Page::beside(&response).take(topics.map(describe_topic), PAGE_SIZE);
     response.topics = topics;
     response.next_page_token = next.map_or_default(|topic| topic.name);
@@ -67,7 +75,8 @@ fn describe_topic(topic: &Topic) -> api::OriginTopic {
         id: text(topic.id),
         partition_count: topic.partitions.len() as u32,
         config: Settings::of(topic).show(),
-        root_id: text(topic.root),
+        root_id: text(topic.origin().map_or(topic.root, |origin| origin.root)),
+        mirrored_cluster_id: topic.origin().and_then(|origin| origin.link).map_or_default(text),
         queue_id: topic.owner.map_or_default(text),
         additions: topic.additions.iter().cloned().map(shown).collect(),
     }
@@ -137,6 +146,8 @@ struct PullStream {
     /// The end of the receiver's records if the request names it, or else 0. It lies after
     /// `position` if the receiver reads records again.
     receiver_end: u64,
+    /// The high watermark at which the receiver was last told the skips.
+    skips_sent_at: u64,
     topic: String,
     lifetime: Lifetime,
 }
@@ -195,6 +206,7 @@ impl PullStream {
             phase,
             deleted_before,
             receiver_end: end.as_ref().map_or(0, |end| end.offset),
+            skips_sent_at: 0,
             topic: topic.clone(),
             lifetime,
         };
@@ -338,7 +350,7 @@ impl PullStream {
     async fn next(&mut self) -> Result<api::PullResponse, Error> {
         loop {
             if let Some(start) = self.start.pop_front() {
-                return Ok(self.response(Some(start), Vec::new()));
+                return self.response(Some(start), Vec::new()).await;
             }
             if !self.handle.is_leader() {
                 return Err(self.context.not_leader(self.handle.log()));
@@ -348,17 +360,17 @@ impl PullStream {
             let next_index = self.position.tip.index + 1;
             if self.phase != Phase::Entries || next_index < self.handle.reader().first_index() {
                 if let Some(entries) = self.archived_entries().await? {
-                    return Ok(self.response(None, entries));
+                    return self.response(None, entries).await;
                 }
                 let records = self.replace_deleted().await?;
                 if !records.is_empty() {
-                    return Ok(self.response(None, records));
+                    return self.response(None, records).await;
                 }
             } else if next_index <= last_index {
                 let entries = self.entries(next_index, last_index).await?;
                 let last = entries.last().expect("a read returns an entry or fails");
                 self.position.tip = last.header.tip();
-                return Ok(self.response(None, entries));
+                return self.response(None, entries).await;
             } else {
                 tokio::select! {
                     // A closed channel means that the replica has stopped: it no longer leads.
@@ -432,16 +444,28 @@ impl PullStream {
         }
     }
 
-    fn response(&self, start: Option<api::PullStart>, entries: Vec<Entry>) -> api::PullResponse {
+    async fn response(
+        &mut self,
+        start: Option<api::PullStart>,
+        entries: Vec<Entry>,
+    ) -> Result<api::PullResponse, Error> {
+        let high_watermark = self.status.borrow().high_watermark;
+        let mut skips = Vec::new();
+        // Only such an advance can contain a skip.
+        if high_watermark >= self.skips_sent_at + SKIP_OFFSETS {
+            skips = self.handle.skips().await?;
+            self.skips_sent_at = high_watermark;
+        }
         let entry = |entry: Entry| api::PullEntry {
             header: encode_header(&entry.header),
             payload: entry.payload,
         };
-        api::PullResponse {
+        Ok(api::PullResponse {
             start,
             entries: entries.into_iter().map(entry).collect(),
-            high_watermark: self.status.borrow().high_watermark,
+            high_watermark,
             time_ms: now_ms(),
-        }
+            skips,
+        })
     }
 }

@@ -17,12 +17,12 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::group::subscription::may_need;
 use quipu_engine::group::{
-    DeleteGroup, Group, GroupKind, SetLinkGroup, Start, StartOffset, link_group_name,
+    DeleteGroup, GROUPS_MAX, Group, GroupKind, SetLinkGroup, Start, StartOffset, link_group_name,
 };
 use quipu_engine::partition::{Command, GroupId, ResetOffsets};
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{LogId, now_ms};
+use quipu_protocol::types::{Level, LogId, now_ms};
 use uuid::Uuid;
 
 use super::calls::check_patterns;
@@ -56,6 +56,12 @@ pub async fn keep_records(
     if topics.is_empty() {
         let state = context.state(Freshness::Linearizable).await?;
         if let Some(group) = state.groups().named(&name) {
+            if group.is_of_standby() {
+                return Err(Error::field(
+                    "cluster_id",
+                    "the id of a cluster with a link, not of the standby",
+                ));
+            }
             let delete = DeleteGroup::forced(group.id, false);
             context.propose(CommandKind::DeleteGroup(delete)).await?;
         }
@@ -127,7 +133,7 @@ pub async fn report(
             needed.push(NeededOffset { number, log: *log, start, offset });
         }
         for (n, error) in store_needed(context, group, needed, call).await {
-            lags[n].error = Some(error.detail());
+            lags[n].keep_error = Some(error.detail());
         }
     }
     Ok(api::ReportMirrorsResponse { lags })
@@ -147,10 +153,10 @@ fn find<'a>(state: &'a State, mirror: &api::MirrorProgress) -> Result<(&'a Topic
 
 fn lag_of(measured: Result<GroupOffset, Error>) -> api::MirrorLag {
     match measured {
-        Ok(GroupOffset { high_watermark, oldest_unread_ms, .. }) => {
+        Ok(GroupOffset { high_watermark, oldest_unread_ms, skips, .. }) => {
             let age_ms = oldest_unread_ms.map_or(0, |time_ms| now_ms().saturating_sub(time_ms));
             let lag_ms = u64::try_from(age_ms).unwrap_or(0);
-            api::MirrorLag { high_watermark, lag_ms, error: None }
+            api::MirrorLag { high_watermark, lag_ms, skips, ..Default::default() }
         }
         Err(error) => api::MirrorLag { error: Some(error.detail()), ..Default::default() },
     }
@@ -171,6 +177,9 @@ async fn store_needed(
         return Vec::new();
     }
     let id = group.id;
+    // Mirrors and standbys of version 0.1 cannot copy the flag, so only a full cluster uses it.
+    let state = context.node().state();
+    let is_of_link = state.groups().iter().len() > GROUPS_MAX && state.level() >= Level::SECOND;
     let logs = needed.iter().map(|needed| (needed.log, needed.start)).collect();
     let stored = lag::measure(context, id, logs, call).await;
     let mut numbers = Vec::new();
@@ -182,7 +191,12 @@ async fn store_needed(
         numbers.push(number);
         resets.push((
             log,
-            Command::ResetOffsets(ResetOffsets { group: id, offset, ..ResetOffsets::default() }),
+            Command::ResetOffsets(ResetOffsets {
+                group: id,
+                offset,
+                is_of_link,
+                ..ResetOffsets::default()
+            }),
         ));
     }
     let outcomes = execute(context, resets, call).await;

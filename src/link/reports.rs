@@ -20,10 +20,12 @@ use quipu_api::group::measure::{first_needed, group_offsets};
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Freshness};
 use quipu_client::{Client, ClientConfig};
-use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
+use quipu_engine::cluster::{MirrorStatus, State};
 use quipu_engine::partition::Handle;
-use quipu_protocol::proto::v1::{ErrorReason, MirrorLag, MirrorProgress, ReportMirrorsRequest};
+use quipu_protocol::proto::v1::{
+    ErrorDetail, ErrorReason, MirrorLag, MirrorProgress, ReportMirrorsRequest,
+};
 use quipu_protocol::types::LogId;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -179,8 +181,12 @@ impl Reporter {
                     }
                 }
                 Err(error) => {
-                    // Without answers, the lag of the link grows, and `quipu doctor` reports that.
-                    tracing::debug!(link = link.name, %error, "cannot measure what mirrors lack");
+                    let failure = failure_of(error.reason(), &error.to_string());
+                    for mirror in mirrors {
+                        let note =
+                            |status: &mut MirrorStatus| status.report_error = Some(failure.clone());
+                        self.context.mirrors().update(mirror.handle.log(), note);
+                    }
                 }
             }
         }
@@ -243,19 +249,32 @@ impl Reporter {
     /// Notes the answer of the origin to the progress that was `sent` for a mirror.
     fn note(&mut self, mirror: &Mirror<'_>, sent: &MirrorProgress, lag: &MirrorLag) {
         let log = mirror.handle.log();
-        if let Some(error) = &lag.error {
-            // The origin answers, but has deleted the topic. There will be no further records.
-            if error.reason() == ErrorReason::UnknownTopicId {
-                self.context.mirrors().update(log, |status| status.note_lag(0, 0));
-            }
-            return;
-        }
-        if let Some(needed) = sent.needed_offset {
+        let error = lag.error.as_ref().or(lag.keep_error.as_ref());
+        if let (Some(needed), None) = (sent.needed_offset, error) {
             self.reported.insert(log, (needed, Instant::now()));
         }
-        self.context
-            .mirrors()
-            .update(log, |status| status.note_lag(lag.high_watermark, lag.lag_ms));
+        self.context.mirrors().update(log, |status| {
+            status.report_error = error.map(|error| failure_of(error.reason(), &error.message));
+            match lag.error.as_ref().map(ErrorDetail::reason) {
+                None => {
+                    status.note_skips(&lag.skips);
+                    status.note_lag(lag.high_watermark, lag.lag_ms);
+                }
+                // The origin answers, but has deleted the topic. There will be no further records.
+                Some(ErrorReason::UnknownTopicId) => status.note_lag(0, 0),
+                Some(_) => {}
+            }
+        });
+    }
+}
+
+/// Returns the error that the status of a mirror shows for a failed report.
+fn failure_of(reason: ErrorReason, cause: &str) -> ErrorDetail {
+    ErrorDetail {
+        code: reason.handling().code.into(),
+        reason: reason.into(),
+        message: format!("cannot report the progress to the other cluster: {cause}"),
+        ..ErrorDetail::default()
     }
 }
 

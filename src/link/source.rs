@@ -99,6 +99,8 @@ pub(super) fn connect(link: &Link) -> Result<Client, Error> {
 pub(super) struct Origin {
     pub(super) cluster: Uuid,
     pub(super) topics: Vec<api::OriginTopic>,
+    /// Its own mirrors, which no link copies.
+    pub(super) mirrors: Vec<api::OriginTopic>,
     /// Addresses of its nodes.
     pub(super) servers: Vec<String>,
 }
@@ -136,7 +138,9 @@ impl Origin {
         let described = client.describe_origin(context.node().cluster().0.to_string()).await?;
         // An invalid id becomes the nil id, which no link has.
         let cluster = Uuid::try_parse(&described.cluster_id).unwrap_or_default();
-        Ok(Self { cluster, topics: described.topics, servers: described.servers })
+        let (topics, mirrors) =
+            described.topics.into_iter().partition(|topic| topic.mirrored_cluster_id.is_empty());
+        Ok(Self { cluster, topics, mirrors, servers: described.servers })
     }
 
     /// Checks that this is still the cluster that a link copies.

@@ -89,6 +89,11 @@ async fn fence_partition(
     loop {
         let fenced = repeat(&fence).await?;
         let progress = repeat(&inspect).await?;
+        if !progress.is_stored && progress.offset > progress.high_watermark {
+            // A mirror that is copied again has not reached the group's start yet.
+            sleep(PAUSE).await;
+            continue;
+        }
         if progress.generation == generation && progress.held_by.is_none() {
             return Ok((fenced.previous, progress));
         }

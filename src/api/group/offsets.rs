@@ -563,6 +563,7 @@ async fn move_positions(
             after,
             keeps_dead_letters: request.keep_dead_letters,
             keeps_leases: request.keep_leased,
+            is_of_link: false,
         };
         (target.log, Command::ResetOffsets(reset))
     };

@@ -366,6 +366,7 @@ async fn resets(
             after: Some(before?.reset_id),
             keeps_dead_letters: false,
             keeps_leases: false,
+            is_of_link: false,
         };
         commands.push((partition.target.log, Command::ResetOffsets(reset)));
     }

@@ -139,6 +139,7 @@ async fn inspect_local(
         without_match,
         skips,
         held_generation: held.map_or(0, |(_, generation)| generation),
+        diverged_offset: context.mirrors().get(handle.log()).and_then(|it| it.common_end()),
         held_by: held.map(|(transaction, _)| transaction),
     })
 }

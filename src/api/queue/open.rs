@@ -16,7 +16,7 @@ use crate::leaders::{Kind, send_to_leader};
 use crate::peer::{RequestContext, forward};
 
 /// Maximum number of records that are listed at once.
-pub(super) const COUNT_MAX: u32 = 1_000;
+pub(crate) const COUNT_MAX: u32 = 1_000;
 
 /// Returns the id of the last delivery of a record, with which a command can settle the record.
 pub(super) fn delivery_id(record: &OpenRecord) -> DeliveryId {
@@ -24,7 +24,7 @@ pub(super) fn delivery_id(record: &OpenRecord) -> DeliveryId {
 }
 
 /// Returns open records of a queue in a partition. Sets the ids in the request.
-pub(super) async fn list(
+pub(crate) async fn list(
     context: &Context,
     queue: GroupId,
     log: LogId,

@@ -2,6 +2,7 @@
 
 pub mod describe;
 pub mod flush;
+pub mod recopy;
 pub mod recover;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterTopic, CLEANUP_POLICY, CommandKind, CreateTopic,
-    DeleteTopic, Id, NodeState, Partition, PartitionAddition, Placement, SET_ASIDE_PREFIX, Topic,
+    DeleteMirror, DeleteTopic, Id, NodeState, Partition, PartitionAddition, Placement, SET_ASIDE_PREFIX, Topic,
     is_compacted, log_of,
 };
 use quipu_engine::cluster::{
@@ -475,8 +476,15 @@ pub async fn delete(
     context.try_catch_up().await;
     let found = context.lookup(&request.name, &request.id).await?;
     let id = found.topic().id;
-    check_may_copy_again(&*context.local_state()?, found.topic())?;
-    let delete = CommandKind::DeleteTopic(DeleteTopic { id, began_ms: Some(now_ms()) });
+    let state = context.local_state()?;
+    check_may_copy_again(&state, found.topic())?;
+    let groups = recopy::progress_to_keep(context, &state, found.topic(), call).await;
+    let delete = DeleteTopic { id, began_ms: Some(now_ms()) };
+    let delete = if groups.is_empty() {
+        CommandKind::DeleteTopic(delete)
+    } else {
+        CommandKind::DeleteMirror(DeleteMirror { delete, groups })
+    };
     // DURABILITY: the first flush uploads the last records of the topic to the bucket. The second
     // flush uploads the time of the deletion.
     flush_all(context, call).await;

@@ -78,6 +78,7 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
         findings.push(Finding::problem(&about, missing(status), remedy));
     }
     findings.extend(missed(&about, status));
+    findings.extend(refused_report(name, &about, status));
     findings.extend(not_mirrored(link, &about, status));
     for partition in &status.partitions {
         use MirrorState::{Damaged, Diverged, Incompatible, OriginDeleted, TargetFull};
@@ -104,15 +105,26 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     findings
 }
 
+/// Returns a problem if the origin sends the records of a partition, but refuses its reports. The
+/// origin then keeps records that are no longer needed.
+fn refused_report(name: &str, about: &str, status: &DescribeLinkResponse) -> Option<Finding> {
+    let is_copied =
+        |it: &&MirroredPartition| matches!(it.state(), MirrorState::Live | MirrorState::Behind);
+    let mut copied = status.partitions.iter().filter(is_copied);
+    let (partition, error) = copied.find_map(|it| Some((it, it.error.as_ref()?)))?;
+    let what = format!("{}/{}: {}", partition.topic, partition.partition, error.message);
+    let remedy = format!("see `quipu link status {name}`, and `quipu doctor` in the other cluster");
+    status.origin_error.is_none().then(|| Finding::problem(about, what, remedy))
+}
+
 fn lag_ms(status: &DescribeLinkResponse) -> u64 {
     status.partitions.iter().map(|partition| partition.lag_ms).max().unwrap_or(0)
 }
 
 /// Describes what the mirrors lack.
 fn missing(status: &DescribeLinkResponse) -> String {
-    let lag = |p: &MirroredPartition| p.origin_high_watermark.saturating_sub(p.end_offset);
     let age = duration(lag_ms(status));
-    match status.partitions.iter().map(lag).sum() {
+    match status.partitions.iter().map(MirroredPartition::lag).sum() {
         0 => format!("records of the last {age} may be missing here"),
         known => format!("{} are missing here, up to {age} old", count(known, "record")),
     }
@@ -167,6 +179,15 @@ fn not_mirrored(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<
                 ),
             )
         });
+    }
+    if !status.third_party_topics.is_empty() {
+        let topics = status.third_party_topics.join(",");
+        let what = format!("does not copy these topics, which the other cluster mirrors: {topics}");
+        let remedy = format!(
+            "create a link to the cluster in which they are written, or accept this with `quipu \
+             link alter {name} --exclude {topics}`"
+        );
+        findings.push(Finding::problem(about, what, remedy));
     }
     if !status.other_topics.is_empty() {
         let what = format!("does not copy these topics: {}", status.other_topics.join(", "));

@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::{Enumeration, Message};
-use quipu_protocol::types::Id;
+use quipu_protocol::types::{Id, Level};
 
 use super::command::{CreateTopic, Pair, PartitionAddition, Topology, User};
 use super::error::Rejection;
 use super::state::{CommandResult, State, unknown};
 use super::timeline::ClockJump;
 use crate::group::subscription::selects;
-use crate::group::{GROUPS_MAX, Group, StoredGroup, to_groups};
+use crate::group::{GROUPS_MAX, Group, Mode, StoredGroup, to_groups};
 use crate::partition::DueSkips;
 use crate::partition::archive::Cut;
 
@@ -433,7 +433,16 @@ impl State {
             return Err(Rejection::GroupExists(groups[n].name.clone()));
         }
         let new = places.iter().filter(|place| **place == GroupPlace::Free).count();
-        if self.groups.iter().len() + new > GROUPS_MAX {
+        let mut count = self.groups.iter().len() + new;
+        if self.level >= Level::SECOND {
+            // The groups of other clusters have their own room.
+            let is_new_link = |(group, place): &(&Group, &GroupPlace)| {
+                group.mode() == Mode::Link && **place == GroupPlace::Free
+            };
+            count -=
+                self.groups.count_links() + groups.iter().zip(places).filter(is_new_link).count();
+        }
+        if count > GROUPS_MAX {
             return Err(Rejection::limit(GROUPS_MAX, "groups and queues"));
         }
         Ok(())

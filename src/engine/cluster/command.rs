@@ -17,6 +17,8 @@ pub use super::definitions::{Definitions, Difference, SharedTopic};
 pub use super::exchanges::{
     Binding, DeleteExchange, Exchange, ExchangeKind, Routes, SetBinding, Topology,
 };
+use super::former_mirrors::FormerMirror;
+pub use super::former_mirrors::{DeleteMirror, FormerProgress};
 pub use super::links::{Gap, Link, LinkAccess};
 pub use super::pair::{ChangePair, Meeting, Pair, PairEvent, PairRole, Peer, Switchover, TakeOver};
 pub use super::queues::CreateQueue;
@@ -513,6 +515,7 @@ commands! {
     }
     Level::SECOND => {
         61 SkipOffsets,
+        62 DeleteMirror,
     }
 }
 
@@ -696,6 +699,9 @@ pub struct Checkpoint {
     /// each with the number of skips that a topic of that name has made. From level 4.
     #[prost(btree_map = "string, uint64", tag = "23")]
     pub used_names: BTreeMap<String, u64>,
+    /// The deleted mirrors whose groups continue in the next mirror, by name. From level 4.
+    #[prost(btree_map = "string, message", tag = "24")]
+    pub former_mirrors: BTreeMap<String, FormerMirror>,
 }
 
 /// Incarnations of nodes and replicas.

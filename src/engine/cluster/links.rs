@@ -162,6 +162,7 @@ impl State {
         topic.role = TopicRole { version: 1, state: Some(RoleState::Mirror(create.origin)) };
         topic.origin_settings.clone_from(&create.topic.settings);
         topic.additions.clone_from(&create.additions);
+        self.continue_groups(create.topic.id);
         self.groups.start_mirror(create.topic.id, &create.topic.name);
         Ok(0)
     }
@@ -252,7 +253,8 @@ impl State {
                  copying"
             )));
         }
-        self.links.remove(name);
+        let link = self.links.remove(name).expect("the link was just found");
+        self.forget_former_mirrors(&link);
         for id in mirrors {
             self.topics.get_mut(&id).expect("the topic was just found").role.change(None);
             self.add_skips(id, None, *skips);

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quipu_protocol::proto::v1::{ErrorDetail, MirrorState};
+use quipu_protocol::proto::v1::{ErrorDetail, MirrorState, OffsetRange};
+use quipu_protocol::skips;
 use quipu_protocol::types::{EARLIEST_TIME_MS, LogId, now_ms};
 
 /// Time for which an answer of the origin counts as current. Nodes ask every second.
@@ -33,6 +34,8 @@ pub struct MirrorStatus {
     pub append_time_ms: i64,
     /// The first offset that is not committed in the origin, as last reported.
     pub high_watermark: u64,
+    /// The offsets that the origin has skipped, as last reported.
+    pub skips: Vec<OffsetRange>,
     /// The age of the first missing record at the last measurement.
     pub lag_ms_then: u64,
     /// The last measurement by the leader of the origin, or the start of the task.
@@ -44,8 +47,10 @@ pub struct MirrorStatus {
     pub received_bytes: u64,
     /// The state and the error since the last failure. `None` while the mirror runs.
     pub failure: Option<(MirrorState, ErrorDetail)>,
-    /// If that failure is a divergence, the first offset that the origin may lack.
+    /// The first offset that the origin may lack, from a divergence until the next stream opens.
     pub diverged_offset: Option<u64>,
+    /// The reason why the last report to the origin has failed.
+    pub report_error: Option<ErrorDetail>,
 }
 
 impl MirrorStatus {
@@ -60,6 +65,7 @@ impl MirrorStatus {
             end_offset: 0,
             append_time_ms: 0,
             high_watermark: 0,
+            skips: Vec::new(),
             lag_ms_then: 0,
             measured: Instant::now(),
             contact: Instant::now(),
@@ -67,6 +73,7 @@ impl MirrorStatus {
             received_bytes: 0,
             failure: None,
             diverged_offset: None,
+            report_error: None,
         }
     }
 
@@ -91,9 +98,26 @@ impl MirrorStatus {
         }
     }
 
+    /// Returns the offset from which the origin may have other records than the mirror, or none.
+    pub fn common_end(&self) -> Option<u64> {
+        match self.failure {
+            Some((MirrorState::OriginDeleted, _)) => Some(0),
+            Some((MirrorState::Diverged, _)) => Some(self.diverged_offset.unwrap_or(0)),
+            _ => self.diverged_offset,
+        }
+    }
+
     /// Returns the number of records that are missing, as far as known.
     pub fn lag_records(&self) -> u64 {
-        self.high_watermark.saturating_sub(self.end_offset)
+        skips::count(&self.skips, self.end_offset..self.high_watermark)
+    }
+
+    /// Notes the skips of the origin, unless a later answer has overtaken these.
+    pub fn note_skips(&mut self, skips: &[OffsetRange]) {
+        let end = |skips: &[OffsetRange]| skips.last().map(|skip| skip.end);
+        if end(skips) > end(&self.skips) {
+            self.skips = skips.to_vec();
+        }
     }
 
     /// Returns the age of the first record that is missing or may be missing. While the origin does
@@ -122,7 +146,7 @@ impl MirrorStatus {
             Some((state, _)) => *state,
             None if !self.is_open || !self.has_contact => MirrorState::Connecting,
             None if silence > SILENT_AFTER => MirrorState::Connecting,
-            None if self.lag_records() == 0 => MirrorState::Live,
+            None if self.end_offset >= self.high_watermark => MirrorState::Live,
             None => MirrorState::Behind,
         }
     }

@@ -38,6 +38,7 @@ mod directories;
 mod duplicates;
 mod error;
 mod exchanges;
+mod former_mirrors;
 mod health;
 mod identity;
 mod links;

@@ -313,6 +313,7 @@ impl State {
             | Kind::RemoveLink(_)
             | Kind::CreateMirror(_)
             | Kind::AlterMirror(_)
+            | Kind::DeleteMirror(_)
             | Kind::SkipOffsets(_)
             | Kind::NoteGap(_) => false,
         };

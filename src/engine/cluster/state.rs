@@ -32,6 +32,7 @@ use super::command::{
 };
 use super::error::Rejection;
 use super::exchanges::Exchanges;
+use super::former_mirrors::FormerMirror;
 use super::timeline::Timeline;
 use super::topic::root_of;
 use super::topics::Topics;
@@ -90,6 +91,7 @@ pub struct State {
     pub(super) skips_max: u64,
     /// See [`Checkpoint::used_names`].
     pub(super) used_names: Arc<BTreeMap<String, u64>>,
+    pub(super) former_mirrors: Arc<BTreeMap<String, FormerMirror>>,
     pub(super) pair: Pair,
 }
 
@@ -119,6 +121,7 @@ impl State {
             bucket: None,
             skips_max: 0,
             used_names: Arc::default(),
+            former_mirrors: Arc::default(),
             pair: Pair::default(),
         }
     }
@@ -375,6 +378,7 @@ impl State {
             CommandKind::SetLink(set) => self.set_link(set),
             CommandKind::RemoveLink(remove) => self.remove_link(remove),
             CommandKind::CreateMirror(create) => self.create_mirror(create),
+            CommandKind::DeleteMirror(delete) => self.delete_mirror(delete),
             CommandKind::AlterMirror(alter) => self.alter_mirror(alter),
             CommandKind::RecordTime(record) => self.record_time(*record),
             CommandKind::SetRebalance(set) => self.set_rebalance(*set),
@@ -402,7 +406,7 @@ impl State {
                 self.groups.limit_topics(set.group, |name| self.topics.named(name).is_some());
                 done
             }
-            CommandKind::SetLinkGroup(set) => self.groups.set_link(set, time_ms),
+            CommandKind::SetLinkGroup(set) => self.groups.set_link(set, self.level, time_ms),
             CommandKind::AlterGroup(alter) => {
                 self.change_group(alter.id, |next| next.groups.alter(alter))
             }
@@ -758,6 +762,7 @@ impl State {
         self.groups.forget_topic(id, &topic.name);
         self.note_used_name(&topic);
         self.note_root_deleted(topic.root);
+        self.forget_predecessor(&topic);
         self.gaps.retain(|(topic, _), _| *topic != id);
         Ok(0)
     }
@@ -946,6 +951,7 @@ impl State {
             bucket: self.bucket().cloned(),
             skips_max: self.skips_max,
             used_names: BTreeMap::clone(&self.used_names),
+            former_mirrors: BTreeMap::clone(&self.former_mirrors),
             pair: self.pair.clone(),
             topology: self.exchanges.topology().unless_empty(),
         };
@@ -1002,6 +1008,7 @@ impl TryFrom<Checkpoint> for State {
             bucket: checkpoint.bucket.map(Arc::new),
             skips_max: checkpoint.skips_max,
             used_names: Arc::new(checkpoint.used_names),
+            former_mirrors: Arc::new(checkpoint.former_mirrors),
             pair: checkpoint.pair,
         })
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quipu_protocol::types::EARLIEST_TIME_MS;
+use quipu_protocol::types::{EARLIEST_TIME_MS, Level};
 
 use super::Group;
 use super::classic::KAFKA_TOPICS_MAX;
@@ -88,11 +88,27 @@ impl Groups {
         Ok(0)
     }
 
-    /// Creates the group of another cluster's link, or replaces its topics.
-    pub(crate) fn set_link(&mut self, set: &SetLinkGroup, time_ms: i64) -> Result<u64, Rejection> {
+    /// Returns the number of groups that stand for other clusters.
+    pub(crate) fn count_links(&self) -> usize {
+        self.iter().filter(|group| group.mode() == Mode::Link).count()
+    }
+
+    /// Creates the group of another cluster's link, or replaces its topics. From level 4, the
+    /// groups of applications cannot take its room.
+    pub(crate) fn set_link(
+        &mut self,
+        set: &SetLinkGroup,
+        level: Level,
+        time_ms: i64,
+    ) -> Result<u64, Rejection> {
         let new = set.group.to_group();
+        let has_own_room = level >= Level::SECOND && self.count_links() < GROUPS_MAX;
         let known = self.by_name.get(&new.name).and_then(|id| self.by_id.get_mut(id));
         match known.map(Arc::make_mut) {
+            None if has_own_room => {
+                self.put(Group { idle_since_ms: time_ms, ..new });
+                Ok(0)
+            }
             None => self.create(new, time_ms),
             Some(known) if known.mode() == Mode::Link && !known.is_of_standby() => {
                 known.topics = new.topics;
@@ -222,7 +238,7 @@ impl Groups {
     /// Brings back a group of an earlier time, together with the restored `topics`.
     ///
     /// # Panics
-    /// If `place` is outdated, or if there is no room for another group.
+    /// If `place` is outdated.
     pub(crate) fn restore(
         &mut self,
         former: &Group,
@@ -247,10 +263,7 @@ impl Groups {
         group.take_over(former.generation);
         self.by_name.insert(group.name.clone(), group.id);
         self.by_id.insert(group.id, Arc::new(group));
-        assert!(
-            self.by_id.len() <= GROUPS_MAX && self.by_id.len() == self.by_name.len(),
-            "{place:?} is wrong"
-        );
+        assert_eq!(self.by_id.len(), self.by_name.len(), "{place:?} is wrong");
     }
 
     /// Gives the assignments of a partition new generations, as a reset of offsets does. So their
@@ -428,10 +441,10 @@ impl Groups {
     }
 
     /// Lets the Kafka groups that already read a topic of this name start a new mirror at offset 0,
-    /// as all other groups do.
+    /// as all other groups without a start do.
     ///
-    /// DURABILITY: a mirror that is copied again has lost its committed offsets. By default, Kafka
-    /// clients would start at its end, and skip the records that they have not read.
+    /// DURABILITY: by default, Kafka clients would start at its end, and skip the records that they
+    /// have not read.
     pub(crate) fn start_mirror(&mut self, topic: Id, name: &str) {
         for group in self.by_id.values_mut() {
             if reads_name(group, name) && !group.knows_start(topic, 0) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
-use quipu_protocol::types::EARLIEST_TIME_MS;
+use quipu_protocol::types::{EARLIEST_TIME_MS, Level};
 
 use super::*;
 use crate::cluster::command::{
@@ -559,4 +559,20 @@ fn added_topics_share_a_priority_and_survive_a_late_removal() {
     log.subscribe(first, added.clone(), false).unwrap();
     assert_eq!(log.subscribe(first, added, true), Err(Rejection::Stale));
     assert_eq!(["t", "added"].map(|topic| log.group().priority(topic)), [Some(0); 2]);
+}
+
+#[test]
+fn the_groups_of_applications_leave_room_for_a_link() {
+    let numbered = |n: usize| Group {
+        id: id(n as u64),
+        name: n.to_string(),
+        topics: vec!["t".to_owned()],
+        ..Group::default()
+    };
+    let mut groups = Groups::of((0..GROUPS_MAX).map(numbered).collect());
+    let kind = GroupKind::Link { excluded_topics: Vec::new(), is_standby: false };
+    let set = SetLinkGroup { group: Group { kind, ..numbered(GROUPS_MAX) }.into() };
+    assert!(groups.set_link(&set, Level::FIRST, TIME_MS).is_err(), "as in version 0.1");
+    groups.set_link(&set, Level::SECOND, TIME_MS).unwrap();
+    assert!(groups.create(numbered(GROUPS_MAX + 1), TIME_MS).is_err());
 }

@@ -97,7 +97,7 @@ impl TryFrom<Checkpoint> for State {
     type Error = &'static str;
 
     fn try_from(checkpoint: Checkpoint) -> Result<Self, &'static str> {
-        if checkpoint.producers.len() > PRODUCERS_MAX || checkpoint.groups.len() > GROUPS_MAX {
+        if checkpoint.producers.len() > PRODUCERS_MAX || checkpoint.groups.len() > 2 * GROUPS_MAX {
             return Err("the state has too many producers or groups");
         }
         let messages =

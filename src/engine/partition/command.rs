@@ -95,6 +95,10 @@ pub struct ResetOffsets {
     /// True if a queue that keeps its dead letters also keeps the records that workers have.
     #[prost(bool, tag = "7")]
     pub keeps_leases: bool,
+    /// See [`Group::is_of_link`](super::Group::is_of_link). Only counts for a group that is new in
+    /// the partition. From level 4.
+    #[prost(bool, tag = "8")]
+    pub is_of_link: bool,
 }
 
 /// Starts a new generation: commits of older ones are rejected from here on.
@@ -349,11 +353,12 @@ impl Command {
             }
             Self::AddRecords(AddRecords { upcoming, .. })
             | Self::LeaseRecords(LeaseRecords { upcoming: Some(upcoming), .. })
-                if !upcoming.unreadable.is_empty() =>
+                if !upcoming.unreadable.is_empty() || !upcoming.dead_letters.is_empty() =>
             {
                 Level::SECOND
             }
-            Self::LeaseRecords(LeaseRecords { skips_backoff: true, .. }) => Level::SECOND,
+            Self::LeaseRecords(LeaseRecords { skips_backoff: true, .. })
+            | Self::ResetOffsets(ResetOffsets { is_of_link: true, .. }) => Level::SECOND,
             Self::InitProducer(_)
             | Self::OffsetCommit(_)
             | Self::ResetOffsets(_)

@@ -94,6 +94,10 @@ pub struct Group {
     /// [`ResetOffsets::id`] of the last reset.
     #[prost(uint64, tag = "5")]
     pub reset_id: u64,
+    /// True for the group of another cluster that does not count among the [`GROUPS_MAX`] groups of
+    /// applications. As many of these fit into the partition again. From level 4.
+    #[prost(bool, tag = "6")]
+    pub is_of_link: bool,
 }
 
 impl Group {
@@ -202,7 +206,7 @@ pub(super) struct ApplyContext<'a> {
 
 /// All groups of a partition.
 ///
-/// * At most [`GROUPS_MAX`].
+/// * At most [`GROUPS_MAX`], and as many with [`Group::is_of_link`].
 /// * `queues` has the open records of groups in `by_id`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Groups {
@@ -348,7 +352,7 @@ impl Groups {
                 continue;
             }
             self.queues.remove(&id);
-            if self.by_id.len() < GROUPS_MAX {
+            if self.has_room(copied.is_of_link) {
                 self.put(id, copied);
                 if let Some(mut queue) = origin.queues.remove(&id) {
                     queue.leave_leader();
@@ -537,7 +541,12 @@ impl Groups {
     ) -> Result<Reply, Rejection> {
         let offset = reset.offset;
         check_end(offset, context)?;
-        let group = self.find(&reset.group, context)?.unwrap_or_default();
+        let is_new_link = reset.is_of_link && !self.by_id.contains_key(&reset.group);
+        let group = if is_new_link && self.has_room(true) {
+            Group { is_of_link: true, ..Group::default() }
+        } else {
+            self.find(&reset.group, context)?.unwrap_or_default()
+        };
         if reset.id != 0 && group.reset_id == reset.id {
             // The command is a retry. It must not undo the commits since its first attempt.
             let offset = group.position.map_or(offset, |position| position.offset);
@@ -559,7 +568,7 @@ impl Groups {
             _ => offset,
         };
         let position = Some(CommittedOffset::at(offset));
-        let group = Group { generation, position, reset_id: reset.id };
+        let group = Group { generation, position, reset_id: reset.id, ..group };
         self.put(reset.group, group);
         self.queues.change(&reset.group, |queue, _| {
             if reset.keeps_dead_letters {
@@ -712,7 +721,7 @@ impl Groups {
     /// Fails if the partition lacks the group and has no room for it.
     fn find(&self, id: &GroupId, context: ApplyContext<'_>) -> Result<Option<Group>, Rejection> {
         let local = self.by_id.get(id);
-        if local.is_none() && self.by_id.len() >= GROUPS_MAX {
+        if local.is_none() && !self.has_room(false) {
             return Err(Rejection::TooManyGroups { max: GROUPS_MAX });
         }
         let copied = context.origin.and_then(|origin| origin.get(id));
@@ -724,12 +733,17 @@ impl Groups {
         Ok(latest.cloned())
     }
 
+    fn has_room(&self, is_of_link: bool) -> bool {
+        let of_kind = self.by_id.values().filter(|group| group.is_of_link == is_of_link);
+        self.by_id.len() < GROUPS_MAX || of_kind.count() < GROUPS_MAX
+    }
+
     fn put(&mut self, id: GroupId, group: Group) {
         let generation = group.generation;
         let before = self.by_id.insert(id, group).map_or(0, |before| before.generation);
         assert!(generation >= before, "a generation cannot decrease from {before} to {generation}");
         let count = self.by_id.len();
-        assert!(count <= GROUPS_MAX, "{count} groups exceed the maximum of {GROUPS_MAX}");
+        assert!(count <= 2 * GROUPS_MAX, "{count} groups exceed twice {GROUPS_MAX}");
     }
 
     /// Returns the groups for a checkpoint, by id.

@@ -95,8 +95,8 @@ pub use self::producers::{
 };
 pub use self::queue::by_group::TOTAL_OPEN_RECORDS_MAX;
 pub use self::queue::command::{
-    AddRecords, Content, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased, Return,
-    SETTLED_MAX, SettleRecords, Settled, Settlement, TrimQueue, UPCOMING_MAX, Upcoming,
+    AddRecords, Content, DeadLetter, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased,
+    Return, SETTLED_MAX, SettleRecords, Settled, Settlement, TrimQueue, UPCOMING_MAX, Upcoming,
     UpcomingRecord,
 };
 pub use self::queue::{

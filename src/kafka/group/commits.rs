@@ -9,7 +9,7 @@ use quipu_api::group::run_valid;
 use quipu_api::peer::RequestContext;
 use quipu_api::{Error, PartitionRef};
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::Id;
+use quipu_engine::cluster::command::{Id, topic_of};
 use quipu_engine::group::subscription::reads_name;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{METADATA_BYTES_MAX, NO_START, OffsetCommit};
@@ -582,6 +582,10 @@ async fn fill_in(
         allowed.fence_former_members(group, &partitions, call_to_leaders()).await;
     }
     let found = allowed.offsets(group.id, logs, call_to_leaders()).await;
+    let is_mirror = |log| {
+        let topic = topic_of(log).and_then(|(id, _)| state.topic(id));
+        topic.is_some_and(|topic| !state.former_progress(topic).is_empty())
+    };
     for ((response, found), log) in known.into_iter().zip(found).zip(partitions) {
         match found {
             Ok(found) if must_be_stable && found.held_by.is_some() => {
@@ -591,6 +595,13 @@ async fn fill_in(
                     // The task `open_transactions` asks as well, and reports a lasting failure.
                     tracing::debug!(%log, %error, "the outcome of a transaction is not known yet");
                 }
+            }
+            Ok(found)
+                if is_mirror(log)
+                    && (found.high_watermark + 1..NO_START).contains(&found.offset) =>
+            {
+                // The mirror is copied again. The client would leave an offset after its end.
+                response.error_code = UNSTABLE_OFFSET_COMMIT;
             }
             Ok(found) if found.offset != NO_START => {
                 response.committed_offset = found.offset as i64;

@@ -284,7 +284,7 @@ fn is_running(mirror: MirrorState) -> bool {
 }
 
 pub(super) fn lag_records(mirror: &MirroredPartition) -> u64 {
-    mirror.origin_high_watermark.saturating_sub(mirror.end_offset)
+    mirror.lag()
 }
 
 /// Returns the reason why a standby that reaches its peer is not in sync.

@@ -32,6 +32,13 @@ pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/quipu.v1.rs"));
 }
 
+impl v1::MirroredPartition {
+    /// Returns the number of records that are known to be missing, without skipped offsets.
+    pub fn lag(&self) -> u64 {
+        crate::skips::count(&self.skips, self.end_offset..self.origin_high_watermark)
+    }
+}
+
 impl v1::StoredBatch {
     /// Returns the encoded records: as their producer sent them, or compacted.
     pub fn payload(&self) -> &bytes::Bytes {

@@ -4,14 +4,14 @@ import { call, callPages } from './calls.js'
 import { button, h, link as linkTo, report, table, terminal } from './elements.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
-import { count, duration, size, some, sum } from './text.js'
+import { between, count, duration, size, some, sum } from './text.js'
 
 // A mirror of a busy topic is always a moment behind.
 const LIVE_LAG_MS = 5000
 const WAITING = ['BEHIND', 'CONNECTING', 'PAUSED', 'NO_TOPICS']
 
 const behind = parts =>
-  sum(parts, part => Math.max(0, part.origin_high_watermark - part.end_offset))
+  sum(parts, part => between(part.end_offset, part.origin_high_watermark, part.skips))
 
 // Returns the worst state of partitions.
 function stateOf(parts, paused = false) {
@@ -58,14 +58,16 @@ function lag(parts) {
   return ms < LIVE_LAG_MS ? 'none' : `up to ${duration(ms)}`
 }
 
-function describe({ link: { name, paused }, partitions, other_topics, origin_error: error }) {
+function describe(status) {
+  const { link: { name, paused }, partitions, other_topics, origin_error: error } = status
+  const lacking = [...status.existing_topics, ...status.third_party_topics]
   const pause = () =>
     call('LinkService/AlterLink', { name, paused: !paused }).then(page.draw, report)
   const row = ([topic, parts]) => ({ cells: [
     linkTo(topic, 'topic', topic),
     stateOf(parts),
     count(parts.length),
-    count(sum(parts, part => Number(part.end_offset))),
+    count(sum(parts, part => between(0, part.end_offset, part.skips))),
     lag(parts),
     `${duration(Math.max(...parts.map(part => part.last_contact_ms ?? 0)))} ago`,
   ] })
@@ -76,6 +78,8 @@ function describe({ link: { name, paused }, partitions, other_topics, origin_err
       ['Last answer', 'n']],
       [...Map.groupBy(partitions, ({ topic }) => topic)].map(row),
       'The link copies no topic at the moment.'),
+    lacking.length > 0
+      && h('div.note.bad', {}, `Selected, but not mirrored: ${lacking.join(', ')}`),
     other_topics.length > 0 && h('p.dim', {}, `Not mirrored: ${other_topics.join(', ')}`),
     terminal(`quipu link status ${name}`),
   ]

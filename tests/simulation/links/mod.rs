@@ -1,7 +1,9 @@
 //! Links between clusters: a second cluster copies topics while nodes of both are killed.
 
 mod compaction;
+mod copied_again;
 pub mod faults;
+mod incomplete;
 mod needed_records;
 pub mod progress;
 

@@ -126,7 +126,7 @@ async fn a_topic_that_is_created_again_keeps_its_records_until_the_old_mirror_is
 }
 
 #[apply(simulated)]
-async fn a_kafka_group_reads_a_mirror_from_the_start_after_it_is_copied_again() {
+async fn a_kafka_group_continues_in_a_mirror_after_it_is_copied_again() {
     const ILLEGAL_GENERATION: i16 = 22;
     let (origin, client) = start().await;
     let (mirror, other) = start().await;
@@ -151,9 +151,9 @@ async fn a_kafka_group_reads_a_mirror_from_the_start_after_it_is_copied_again() 
     wait_for("a rebalance", async || member.heartbeat().await == ILLEGAL_GENERATION).await;
     wait_for_link(&other, "not copied again", |link| progress(link).0 == 20).await;
     let mut offset = member.committed().await;
-    assert_eq!(offset, 0);
+    assert_eq!(offset, 5);
     let records = poll(&mut connect_to_leader(&mirror.addresses()).await, &mut offset).await;
-    assert_eq!(records[0].0, 3, "the mirror begins where its origin does");
+    assert_eq!(records.iter().map(|record| record.0).find(|offset| *offset >= 5), Some(5));
 }
 
 #[apply(simulated)]
@@ -430,7 +430,7 @@ async fn invalid_reports_of_other_clusters_have_no_effect() {
     let report =
         ReportMirrorsRequest { cluster_id: keep.cluster_id, mirrors: copies, renamed: false };
     let lags = client.report_mirrors(report.clone()).await.unwrap();
-    assert!(lags.iter().all(|lag| lag.error.is_some()), "{lags:?}");
+    assert!(lags.iter().all(|lag| lag.error.is_some() || lag.keep_error.is_some()), "{lags:?}");
     let many = ReportMirrorsRequest { mirrors: vec![copy("", 0, 5); 1_001], ..report.clone() };
     assert!(matches!(client.report_mirrors(many).await, Err(Error::InvalidRequest(_))));
     let group = format!("link.{}", report.cluster_id);

@@ -137,12 +137,52 @@ pub struct Upcoming {
     /// and count for [`UPCOMING_MAX`]. From level 4.
     #[prost(uint64, repeated, tag = "6")]
     pub unreadable: Vec<u64>,
+    /// The dead letters of a mirror's predecessor, by offset. They count for [`UPCOMING_MAX`]. From
+    /// level 4.
+    #[prost(message, repeated, tag = "7")]
+    pub dead_letters: Vec<DeadLetter>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DeadLetter {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(string, tag = "2")]
+    pub error: String,
 }
 
 impl Upcoming {
     /// Returns the number of offsets that are listed.
     pub fn count(&self) -> usize {
-        self.records.len() + self.expired.len() + self.unreadable.len()
+        self.records.len() + self.expired.len() + self.unreadable.len() + self.dead_letters.len()
+    }
+
+    /// Returns the offset of the first of the records and dead letters, or else the end.
+    pub fn first_unfinished(&self) -> u64 {
+        self.unfinished().min().unwrap_or(self.end)
+    }
+
+    /// Returns the first `count_max` of the records and dead letters within `offsets`. The result
+    /// ends before the next one, or with `offsets`.
+    #[must_use]
+    pub fn part(&self, offsets: std::ops::Range<u64>, count_max: usize) -> Self {
+        let mut listed: Vec<_> = self.unfinished().filter(|it| offsets.contains(it)).collect();
+        listed.sort_unstable();
+        let end = listed.get(count_max).copied().unwrap_or(offsets.end).min(self.end);
+        let is_kept = |offset| (offsets.start..end).contains(&offset);
+        let records = self.records.iter().filter(|record| is_kept(record.offset));
+        let letters = self.dead_letters.iter().filter(|letter| is_kept(letter.offset));
+        Self {
+            end,
+            records: records.copied().collect(),
+            dead_letters: letters.cloned().collect(),
+            ..Self::default()
+        }
+    }
+
+    fn unfinished(&self) -> impl Iterator<Item = u64> {
+        let letters = self.dead_letters.iter().map(|letter| letter.offset);
+        self.records.iter().map(|record| record.offset).chain(letters)
     }
 
     /// Returns the number of expired records among some offsets.

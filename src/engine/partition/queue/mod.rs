@@ -756,7 +756,8 @@ impl Queue {
         }
         let end = upcoming.end.min(new.end);
         let expired: &[u64] = if upcoming.keeps_expired { &upcoming.expired } else { &[] };
-        let has_letters = !expired.is_empty() || !upcoming.unreadable.is_empty();
+        let has_letters =
+            expired.len() + upcoming.unreadable.len() + upcoming.dead_letters.len() > 0;
         if has_letters && self.open.len() + upcoming.count() > limit.records {
             // DURABILITY: the cursor must not pass a dead letter that has no space.
             return cursor;
@@ -765,6 +766,11 @@ impl Queue {
             for &offset in offsets.iter().filter(|offset| (cursor..end).contains(offset)) {
                 self.put(offset, OpenRecord::default().into_dead_letter(error, log_time_ms));
             }
+        }
+        for letter in upcoming.dead_letters.iter().filter(|it| (cursor..end).contains(&it.offset)) {
+            let has_space = self.size().text_bytes < limit.text_bytes;
+            let error = if has_space { &letter.error } else { "" };
+            self.put(letter.offset, OpenRecord::default().into_dead_letter(error, log_time_ms));
         }
         // New records are the next probes: those that opened the breaker may all be bad.
         let is_urgent = self.state.breaker.as_ref().is_some_and(Breaker::is_open);

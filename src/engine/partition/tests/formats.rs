@@ -25,6 +25,7 @@ fn commands() -> [Command; 6] {
             after: None,
             keeps_dead_letters: false,
             keeps_leases: false,
+            is_of_link: false,
         }),
         Command::DeleteGroup(group("g")),
         Command::FenceGeneration(fence),

@@ -165,6 +165,25 @@ fn register() -> FenceGeneration {
 }
 
 #[test]
+fn the_group_of_a_link_has_room_and_takes_none() {
+    let mut replica = Replica::new();
+    let named = |n: usize, is_of_link| {
+        let group = group(&format!("group-{n}"));
+        Command::ResetOffsets(ResetOffsets { group, is_of_link, ..ResetOffsets::default() })
+    };
+    replica.command(&named(0, true)).unwrap();
+    for n in 1..=GROUPS_MAX {
+        replica.command(&named(n, false)).unwrap();
+    }
+    replica.command(&named(GROUPS_MAX + 1, true)).unwrap();
+    assert!(replica.command(&named(GROUPS_MAX + 2, false)).is_err());
+    let copy = State::from_checkpoint(&replica.state.checkpoint()).unwrap();
+    let mut taken_over = crate::partition::Groups::default();
+    taken_over.merge(copy.groups().clone());
+    assert_eq!(taken_over.iter().count(), GROUPS_MAX + 2);
+}
+
+#[test]
 fn a_group_above_the_maximum_is_rejected_and_none_is_evicted() {
     let mut replica = Replica::new();
     let named = |n: usize| {

@@ -170,6 +170,9 @@ impl State {
     /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a
     /// new level if it is set.
     pub(super) fn level(&self) -> Level {
+        if self.groups.iter().any(|(_, group)| group.is_of_link) {
+            return Level::SECOND;
+        }
         self.mirror().map_or(Level::FIRST, |mirror| mirror.state().level())
     }
 

@@ -847,7 +847,7 @@ type MirroredPartition struct {
 	LastContactMs *uint64 `protobuf:"varint,7,opt,name=last_contact_ms,json=lastContactMs,proto3,oneof" json:"last_contact_ms,omitempty"`
 	// The size of the entries that this node has copied.
 	ReceivedBytes uint64 `protobuf:"varint,8,opt,name=received_bytes,json=receivedBytes,proto3" json:"received_bytes,omitempty"`
-	// The last error. Absent while copying is working.
+	// The last error of copying, or else of the reports to the origin. Absent while both work.
 	Error *ErrorDetail `protobuf:"bytes,9,opt,name=error,proto3" json:"error,omitempty"`
 	// On a standby, the token of the switchover whose seal has arrived. Empty if there is none.
 	Seal string `protobuf:"bytes,10,opt,name=seal,proto3" json:"seal,omitempty"`
@@ -862,8 +862,11 @@ type MirroredPartition struct {
 	// The version of the topic's role in which the origin has confirmed that its log continues this
 	// one. 0 until then.
 	ConfirmedVersion uint64 `protobuf:"varint,16,opt,name=confirmed_version,json=confirmedVersion,proto3" json:"confirmed_version,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The offset ranges that the origin has skipped after data loss, in order. They contain no
+	// records, so they count neither as copied nor as lag.
+	Skips         []*OffsetRange `protobuf:"bytes,17,rep,name=skips,proto3" json:"skips,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MirroredPartition) Reset() {
@@ -1001,6 +1004,13 @@ func (x *MirroredPartition) GetConfirmedVersion() uint64 {
 	return 0
 }
 
+func (x *MirroredPartition) GetSkips() []*OffsetRange {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
+}
+
 // Request of DescribeLink.
 type DescribeLinkRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1072,9 +1082,12 @@ type DescribeLinkResponse struct {
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,6,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Topics of the origin that match neither the mirrored nor the excluded topics.
-	OtherTopics   []string `protobuf:"bytes,7,rep,name=other_topics,json=otherTopics,proto3" json:"other_topics,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	OtherTopics []string `protobuf:"bytes,7,rep,name=other_topics,json=otherTopics,proto3" json:"other_topics,omitempty"`
+	// Up to 1,000 matching topics that are not mirrored, because the origin itself mirrors them from
+	// a third cluster. Absent if the origin does not respond.
+	ThirdPartyTopics []string `protobuf:"bytes,8,rep,name=third_party_topics,json=thirdPartyTopics,proto3" json:"third_party_topics,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DescribeLinkResponse) Reset() {
@@ -1149,13 +1162,22 @@ func (x *DescribeLinkResponse) GetOtherTopics() []string {
 	return nil
 }
 
+func (x *DescribeLinkResponse) GetThirdPartyTopics() []string {
+	if x != nil {
+		return x.ThirdPartyTopics
+	}
+	return nil
+}
+
 // Request of DescribeOrigin.
 type DescribeOriginRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The `next_page_token` of the previous response. Empty for the first page.
 	PageToken string `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// The id of the requesting cluster.
-	ClusterId     string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ClusterId string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// Also lists the origin's own mirrors, which a link cannot copy.
+	WithMirrors   bool `protobuf:"varint,3,opt,name=with_mirrors,json=withMirrors,proto3" json:"with_mirrors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1204,6 +1226,13 @@ func (x *DescribeOriginRequest) GetClusterId() string {
 	return ""
 }
 
+func (x *DescribeOriginRequest) GetWithMirrors() bool {
+	if x != nil {
+		return x.WithMirrors
+	}
+	return false
+}
+
 // A topic of an origin.
 type OriginTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1220,9 +1249,11 @@ type OriginTopic struct {
 	// The most recent partition additions, at most 8, oldest first.
 	Additions []*PartitionAddition `protobuf:"bytes,11,rep,name=additions,proto3" json:"additions,omitempty"`
 	// The id of the queue that owns the topic, or empty.
-	QueueId       string `protobuf:"bytes,12,opt,name=queue_id,json=queueId,proto3" json:"queue_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	QueueId string `protobuf:"bytes,12,opt,name=queue_id,json=queueId,proto3" json:"queue_id,omitempty"`
+	// For a mirror, the id of the cluster or pair that it copies. `root_id` is the id there.
+	MirroredClusterId string `protobuf:"bytes,40,opt,name=mirrored_cluster_id,json=mirroredClusterId,proto3" json:"mirrored_cluster_id,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *OriginTopic) Reset() {
@@ -1300,6 +1331,13 @@ func (x *OriginTopic) GetAdditions() []*PartitionAddition {
 func (x *OriginTopic) GetQueueId() string {
 	if x != nil {
 		return x.QueueId
+	}
+	return ""
+}
+
+func (x *OriginTopic) GetMirroredClusterId() string {
+	if x != nil {
+		return x.MirroredClusterId
 	}
 	return ""
 }
@@ -1680,7 +1718,11 @@ type MirrorLag struct {
 	// The age of the first record that is not copied, in milliseconds. 0 if there is none.
 	LagMs uint64 `protobuf:"varint,2,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`
 	// The reason why the lag is unknown.
-	Error         *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Error *ErrorDetail `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	// The reason why the origin has not stored `needed_offset`. It keeps the earlier one.
+	KeepError *ErrorDetail `protobuf:"bytes,4,opt,name=keep_error,json=keepError,proto3" json:"keep_error,omitempty"`
+	// The offset ranges that the partition has skipped, in order.
+	Skips         []*OffsetRange `protobuf:"bytes,5,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1732,6 +1774,20 @@ func (x *MirrorLag) GetLagMs() uint64 {
 func (x *MirrorLag) GetError() *ErrorDetail {
 	if x != nil {
 		return x.Error
+	}
+	return nil
+}
+
+func (x *MirrorLag) GetKeepError() *ErrorDetail {
+	if x != nil {
+		return x.KeepError
+	}
+	return nil
+}
+
+func (x *MirrorLag) GetSkips() []*OffsetRange {
+	if x != nil {
+		return x.Skips
 	}
 	return nil
 }
@@ -2094,7 +2150,9 @@ type PullResponse struct {
 	// The first offset that is not committed.
 	HighWatermark uint64 `protobuf:"varint,3,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
 	// The clock of the node, in milliseconds since the Unix epoch.
-	TimeMs        int64 `protobuf:"varint,4,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
+	TimeMs int64 `protobuf:"varint,4,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
+	// The offset ranges that the partition has skipped, in order. Empty if they have not changed.
+	Skips         []*OffsetRange `protobuf:"bytes,5,rep,name=skips,proto3" json:"skips,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2157,11 +2215,18 @@ func (x *PullResponse) GetTimeMs() int64 {
 	return 0
 }
 
+func (x *PullResponse) GetSkips() []*OffsetRange {
+	if x != nil {
+		return x.Skips
+	}
+	return nil
+}
+
 var File_quipu_v1_link_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_link_proto_rawDesc = "" +
 	"\n" +
-	"\x13quipu/v1/link.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\"\xf0\x01\n" +
+	"\x13quipu/v1/link.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\xf0\x01\n" +
 	"\x04Link\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12*\n" +
 	"\x11origin_cluster_id\x18\x02 \x01(\tR\x0foriginClusterId\x12\x18\n" +
@@ -2216,7 +2281,7 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x06detach\x18\x02 \x01(\bR\x06detach\"d\n" +
 	"\x12DeleteLinkResponse\x128\n" +
 	"\forigin_error\x18\x01 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"\xe8\x04\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\x95\x05\n" +
 	"\x11MirroredPartition\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12+\n" +
@@ -2234,13 +2299,14 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\rmissed_offset\x18\f \x01(\x04R\fmissedOffset\x12$\n" +
 	"\x0emissed_time_ms\x18\r \x01(\x03R\fmissedTimeMs\x12,\n" +
 	"\x0fdiverged_offset\x18\x0f \x01(\x04H\x01R\x0edivergedOffset\x88\x01\x01\x12+\n" +
-	"\x11confirmed_version\x18\x10 \x01(\x04R\x10confirmedVersionB\x12\n" +
+	"\x11confirmed_version\x18\x10 \x01(\x04R\x10confirmedVersion\x12+\n" +
+	"\x05skips\x18\x11 \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skipsB\x12\n" +
 	"\x10_last_contact_msB\x12\n" +
 	"\x10_diverged_offset\"H\n" +
 	"\x13DescribeLinkRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x02 \x01(\tR\tpageToken\"\xa5\x02\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"\xd3\x02\n" +
 	"\x14DescribeLinkResponse\x12\"\n" +
 	"\x04link\x18\x01 \x01(\v2\x0e.quipu.v1.LinkR\x04link\x12;\n" +
 	"\n" +
@@ -2249,12 +2315,14 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x0fexisting_topics\x18\x04 \x03(\tR\x0eexistingTopics\x128\n" +
 	"\forigin_error\x18\x05 \x01(\v2\x15.quipu.v1.ErrorDetailR\voriginError\x12&\n" +
 	"\x0fnext_page_token\x18\x06 \x01(\tR\rnextPageToken\x12!\n" +
-	"\fother_topics\x18\a \x03(\tR\votherTopics\"U\n" +
+	"\fother_topics\x18\a \x03(\tR\votherTopics\x12,\n" +
+	"\x12third_party_topics\x18\b \x03(\tR\x10thirdPartyTopics\"x\n" +
 	"\x15DescribeOriginRequest\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xbf\x02\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12!\n" +
+	"\fwith_mirrors\x18\x03 \x01(\bR\vwithMirrors\"\xef\x02\n" +
 	"\vOriginTopic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12'\n" +
@@ -2262,7 +2330,8 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x06config\x18\x04 \x03(\v2!.quipu.v1.OriginTopic.ConfigEntryR\x06config\x12\x17\n" +
 	"\aroot_id\x18\b \x01(\tR\x06rootId\x129\n" +
 	"\tadditions\x18\v \x03(\v2\x1b.quipu.v1.PartitionAdditionR\tadditions\x12\x19\n" +
-	"\bqueue_id\x18\f \x01(\tR\aqueueId\x1a9\n" +
+	"\bqueue_id\x18\f \x01(\tR\aqueueId\x12.\n" +
+	"\x13mirrored_cluster_id\x18( \x01(\tR\x11mirroredClusterId\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\".\n" +
@@ -2292,11 +2361,14 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x122\n" +
 	"\amirrors\x18\x02 \x03(\v2\x18.quipu.v1.MirrorProgressR\amirrors\x12\x18\n" +
-	"\arenamed\x18\x03 \x01(\bR\arenamed\"v\n" +
+	"\arenamed\x18\x03 \x01(\bR\arenamed\"\xd9\x01\n" +
 	"\tMirrorLag\x12%\n" +
 	"\x0ehigh_watermark\x18\x01 \x01(\x04R\rhighWatermark\x12\x15\n" +
 	"\x06lag_ms\x18\x02 \x01(\x04R\x05lagMs\x12+\n" +
-	"\x05error\x18\x03 \x01(\v2\x15.quipu.v1.ErrorDetailR\x05error\"@\n" +
+	"\x05error\x18\x03 \x01(\v2\x15.quipu.v1.ErrorDetailR\x05error\x124\n" +
+	"\n" +
+	"keep_error\x18\x04 \x01(\v2\x15.quipu.v1.ErrorDetailR\tkeepError\x12+\n" +
+	"\x05skips\x18\x05 \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skips\"@\n" +
 	"\x15ReportMirrorsResponse\x12'\n" +
 	"\x04lags\x18\x01 \x03(\v2\x13.quipu.v1.MirrorLagR\x04lags\"\xbd\x01\n" +
 	"\vPullRequest\x12\x14\n" +
@@ -2321,12 +2393,13 @@ const file_quipu_v1_link_proto_rawDesc = "" +
 	"\x10log_start_offset\x18\x04 \x01(\x04R\x0elogStartOffset\"=\n" +
 	"\tPullEntry\x12\x16\n" +
 	"\x06header\x18\x01 \x01(\fR\x06header\x12\x18\n" +
-	"\apayload\x18\x02 \x01(\fR\apayload\"\xa8\x01\n" +
+	"\apayload\x18\x02 \x01(\fR\apayload\"\xd5\x01\n" +
 	"\fPullResponse\x12)\n" +
 	"\x05start\x18\x01 \x01(\v2\x13.quipu.v1.PullStartR\x05start\x12-\n" +
 	"\aentries\x18\x02 \x03(\v2\x13.quipu.v1.PullEntryR\aentries\x12%\n" +
 	"\x0ehigh_watermark\x18\x03 \x01(\x04R\rhighWatermark\x12\x17\n" +
-	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs*\xbe\x02\n" +
+	"\atime_ms\x18\x04 \x01(\x03R\x06timeMs\x12+\n" +
+	"\x05skips\x18\x05 \x03(\v2\x15.quipu.v1.OffsetRangeR\x05skips*\xbe\x02\n" +
 	"\vMirrorState\x12\x1c\n" +
 	"\x18MIRROR_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11MIRROR_STATE_LIVE\x10\x01\x12\x17\n" +
@@ -2404,6 +2477,7 @@ var file_quipu_v1_link_proto_goTypes = []any{
 	(*PullResponse)(nil),           // 28: quipu.v1.PullResponse
 	nil,                            // 29: quipu.v1.OriginTopic.ConfigEntry
 	(*ErrorDetail)(nil),            // 30: quipu.v1.ErrorDetail
+	(*OffsetRange)(nil),            // 31: quipu.v1.OffsetRange
 }
 var file_quipu_v1_link_proto_depIdxs = []int32{
 	3,  // 0: quipu.v1.CreateLinkRequest.access:type_name -> quipu.v1.OriginAccess
@@ -2414,41 +2488,45 @@ var file_quipu_v1_link_proto_depIdxs = []int32{
 	30, // 5: quipu.v1.DeleteLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
 	0,  // 6: quipu.v1.MirroredPartition.state:type_name -> quipu.v1.MirrorState
 	30, // 7: quipu.v1.MirroredPartition.error:type_name -> quipu.v1.ErrorDetail
-	1,  // 8: quipu.v1.DescribeLinkResponse.link:type_name -> quipu.v1.Link
-	11, // 9: quipu.v1.DescribeLinkResponse.partitions:type_name -> quipu.v1.MirroredPartition
-	30, // 10: quipu.v1.DescribeLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
-	29, // 11: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
-	16, // 12: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
-	15, // 13: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
-	20, // 14: quipu.v1.ReportMirrorsRequest.mirrors:type_name -> quipu.v1.MirrorProgress
-	30, // 15: quipu.v1.MirrorLag.error:type_name -> quipu.v1.ErrorDetail
-	22, // 16: quipu.v1.ReportMirrorsResponse.lags:type_name -> quipu.v1.MirrorLag
-	25, // 17: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
-	26, // 18: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
-	27, // 19: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
-	2,  // 20: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
-	5,  // 21: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
-	12, // 22: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
-	7,  // 23: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
-	9,  // 24: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
-	14, // 25: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
-	18, // 26: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
-	21, // 27: quipu.v1.OriginService.ReportMirrors:input_type -> quipu.v1.ReportMirrorsRequest
-	24, // 28: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
-	4,  // 29: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
-	6,  // 30: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
-	13, // 31: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
-	8,  // 32: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
-	10, // 33: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
-	17, // 34: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
-	19, // 35: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
-	23, // 36: quipu.v1.OriginService.ReportMirrors:output_type -> quipu.v1.ReportMirrorsResponse
-	28, // 37: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
-	29, // [29:38] is the sub-list for method output_type
-	20, // [20:29] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	31, // 8: quipu.v1.MirroredPartition.skips:type_name -> quipu.v1.OffsetRange
+	1,  // 9: quipu.v1.DescribeLinkResponse.link:type_name -> quipu.v1.Link
+	11, // 10: quipu.v1.DescribeLinkResponse.partitions:type_name -> quipu.v1.MirroredPartition
+	30, // 11: quipu.v1.DescribeLinkResponse.origin_error:type_name -> quipu.v1.ErrorDetail
+	29, // 12: quipu.v1.OriginTopic.config:type_name -> quipu.v1.OriginTopic.ConfigEntry
+	16, // 13: quipu.v1.OriginTopic.additions:type_name -> quipu.v1.PartitionAddition
+	15, // 14: quipu.v1.DescribeOriginResponse.topics:type_name -> quipu.v1.OriginTopic
+	20, // 15: quipu.v1.ReportMirrorsRequest.mirrors:type_name -> quipu.v1.MirrorProgress
+	30, // 16: quipu.v1.MirrorLag.error:type_name -> quipu.v1.ErrorDetail
+	30, // 17: quipu.v1.MirrorLag.keep_error:type_name -> quipu.v1.ErrorDetail
+	31, // 18: quipu.v1.MirrorLag.skips:type_name -> quipu.v1.OffsetRange
+	22, // 19: quipu.v1.ReportMirrorsResponse.lags:type_name -> quipu.v1.MirrorLag
+	25, // 20: quipu.v1.PullRequest.end:type_name -> quipu.v1.LogEnd
+	26, // 21: quipu.v1.PullResponse.start:type_name -> quipu.v1.PullStart
+	27, // 22: quipu.v1.PullResponse.entries:type_name -> quipu.v1.PullEntry
+	31, // 23: quipu.v1.PullResponse.skips:type_name -> quipu.v1.OffsetRange
+	2,  // 24: quipu.v1.LinkService.CreateLink:input_type -> quipu.v1.CreateLinkRequest
+	5,  // 25: quipu.v1.LinkService.ListLinks:input_type -> quipu.v1.ListLinksRequest
+	12, // 26: quipu.v1.LinkService.DescribeLink:input_type -> quipu.v1.DescribeLinkRequest
+	7,  // 27: quipu.v1.LinkService.AlterLink:input_type -> quipu.v1.AlterLinkRequest
+	9,  // 28: quipu.v1.LinkService.DeleteLink:input_type -> quipu.v1.DeleteLinkRequest
+	14, // 29: quipu.v1.OriginService.DescribeOrigin:input_type -> quipu.v1.DescribeOriginRequest
+	18, // 30: quipu.v1.OriginService.KeepRecords:input_type -> quipu.v1.KeepRecordsRequest
+	21, // 31: quipu.v1.OriginService.ReportMirrors:input_type -> quipu.v1.ReportMirrorsRequest
+	24, // 32: quipu.v1.OriginService.Pull:input_type -> quipu.v1.PullRequest
+	4,  // 33: quipu.v1.LinkService.CreateLink:output_type -> quipu.v1.CreateLinkResponse
+	6,  // 34: quipu.v1.LinkService.ListLinks:output_type -> quipu.v1.ListLinksResponse
+	13, // 35: quipu.v1.LinkService.DescribeLink:output_type -> quipu.v1.DescribeLinkResponse
+	8,  // 36: quipu.v1.LinkService.AlterLink:output_type -> quipu.v1.AlterLinkResponse
+	10, // 37: quipu.v1.LinkService.DeleteLink:output_type -> quipu.v1.DeleteLinkResponse
+	17, // 38: quipu.v1.OriginService.DescribeOrigin:output_type -> quipu.v1.DescribeOriginResponse
+	19, // 39: quipu.v1.OriginService.KeepRecords:output_type -> quipu.v1.KeepRecordsResponse
+	23, // 40: quipu.v1.OriginService.ReportMirrors:output_type -> quipu.v1.ReportMirrorsResponse
+	28, // 41: quipu.v1.OriginService.Pull:output_type -> quipu.v1.PullResponse
+	33, // [33:42] is the sub-list for method output_type
+	24, // [24:33] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_link_proto_init() }
@@ -2458,6 +2536,7 @@ func file_quipu_v1_link_proto_init() {
 	}
 	file_quipu_v1_access_proto_init()
 	file_quipu_v1_error_proto_init()
+	file_quipu_v1_record_proto_init()
 	file_quipu_v1_link_proto_msgTypes[6].OneofWrappers = []any{}
 	file_quipu_v1_link_proto_msgTypes[10].OneofWrappers = []any{}
 	file_quipu_v1_link_proto_msgTypes[19].OneofWrappers = []any{}

@@ -304,7 +304,7 @@ const (
 // Serves the links of other clusters. Any node accepts any call, except that only the leader of a
 // partition serves Pull.
 type OriginServiceClient interface {
-	// Lists the topics of this cluster that a link can copy.
+	// Lists the topics of this cluster that a link can copy, as far as the user may see them.
 	DescribeOrigin(ctx context.Context, in *DescribeOriginRequest, opts ...grpc.CallOption) (*DescribeOriginResponse, error)
 	// Retains the records of topics with `retention=consumed` until another cluster has copied them
 	// and all its groups have read them. That cluster is represented by a group with the mode
@@ -380,7 +380,7 @@ type OriginService_PullClient = grpc.ServerStreamingClient[PullResponse]
 // Serves the links of other clusters. Any node accepts any call, except that only the leader of a
 // partition serves Pull.
 type OriginServiceServer interface {
-	// Lists the topics of this cluster that a link can copy.
+	// Lists the topics of this cluster that a link can copy, as far as the user may see them.
 	DescribeOrigin(context.Context, *DescribeOriginRequest) (*DescribeOriginResponse, error)
 	// Retains the records of topics with `retention=consumed` until another cluster has copied them
 	// and all its groups have read them. That cluster is represented by a group with the mode

@@ -1,5 +1,6 @@
 from quipu.v1 import access_pb2 as _access_pb2
 from quipu.v1 import error_pb2 as _error_pb2
+from quipu.v1 import record_pb2 as _record_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -151,7 +152,7 @@ class DeleteLinkResponse(_message.Message):
     def __init__(self, origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., group: _Optional[str] = ...) -> None: ...
 
 class MirroredPartition(_message.Message):
-    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "diverged_offset", "confirmed_version")
+    __slots__ = ("topic", "partition", "state", "end_offset", "origin_high_watermark", "lag_ms", "last_contact_ms", "received_bytes", "error", "seal", "missed_records", "missed_offset", "missed_time_ms", "diverged_offset", "confirmed_version", "skips")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -167,6 +168,7 @@ class MirroredPartition(_message.Message):
     MISSED_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_OFFSET_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_VERSION_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     partition: int
     state: MirrorState
@@ -182,7 +184,8 @@ class MirroredPartition(_message.Message):
     missed_time_ms: int
     diverged_offset: int
     confirmed_version: int
-    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., diverged_offset: _Optional[int] = ..., confirmed_version: _Optional[int] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
+    def __init__(self, topic: _Optional[str] = ..., partition: _Optional[int] = ..., state: _Optional[_Union[MirrorState, str]] = ..., end_offset: _Optional[int] = ..., origin_high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., received_bytes: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., seal: _Optional[str] = ..., missed_records: _Optional[int] = ..., missed_offset: _Optional[int] = ..., missed_time_ms: _Optional[int] = ..., diverged_offset: _Optional[int] = ..., confirmed_version: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class DescribeLinkRequest(_message.Message):
     __slots__ = ("name", "page_token")
@@ -193,31 +196,35 @@ class DescribeLinkRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class DescribeLinkResponse(_message.Message):
-    __slots__ = ("link", "partitions", "existing_topics", "origin_error", "next_page_token", "other_topics")
+    __slots__ = ("link", "partitions", "existing_topics", "origin_error", "next_page_token", "other_topics", "third_party_topics")
     LINK_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     EXISTING_TOPICS_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_ERROR_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     OTHER_TOPICS_FIELD_NUMBER: _ClassVar[int]
+    THIRD_PARTY_TOPICS_FIELD_NUMBER: _ClassVar[int]
     link: Link
     partitions: _containers.RepeatedCompositeFieldContainer[MirroredPartition]
     existing_topics: _containers.RepeatedScalarFieldContainer[str]
     origin_error: _error_pb2.ErrorDetail
     next_page_token: str
     other_topics: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ...) -> None: ...
+    third_party_topics: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, link: _Optional[_Union[Link, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[MirroredPartition, _Mapping]]] = ..., existing_topics: _Optional[_Iterable[str]] = ..., origin_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., next_page_token: _Optional[str] = ..., other_topics: _Optional[_Iterable[str]] = ..., third_party_topics: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DescribeOriginRequest(_message.Message):
-    __slots__ = ("page_token", "cluster_id")
+    __slots__ = ("page_token", "cluster_id", "with_mirrors")
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    WITH_MIRRORS_FIELD_NUMBER: _ClassVar[int]
     page_token: str
     cluster_id: str
-    def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    with_mirrors: bool
+    def __init__(self, page_token: _Optional[str] = ..., cluster_id: _Optional[str] = ..., with_mirrors: _Optional[bool] = ...) -> None: ...
 
 class OriginTopic(_message.Message):
-    __slots__ = ("name", "id", "partition_count", "config", "root_id", "additions", "queue_id")
+    __slots__ = ("name", "id", "partition_count", "config", "root_id", "additions", "queue_id", "mirrored_cluster_id")
     class ConfigEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -232,6 +239,7 @@ class OriginTopic(_message.Message):
     ROOT_ID_FIELD_NUMBER: _ClassVar[int]
     ADDITIONS_FIELD_NUMBER: _ClassVar[int]
     QUEUE_ID_FIELD_NUMBER: _ClassVar[int]
+    MIRRORED_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     partition_count: int
@@ -239,7 +247,8 @@ class OriginTopic(_message.Message):
     root_id: str
     additions: _containers.RepeatedCompositeFieldContainer[PartitionAddition]
     queue_id: str
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., root_id: _Optional[str] = ..., additions: _Optional[_Iterable[_Union[PartitionAddition, _Mapping]]] = ..., queue_id: _Optional[str] = ...) -> None: ...
+    mirrored_cluster_id: str
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., partition_count: _Optional[int] = ..., config: _Optional[_Mapping[str, str]] = ..., root_id: _Optional[str] = ..., additions: _Optional[_Iterable[_Union[PartitionAddition, _Mapping]]] = ..., queue_id: _Optional[str] = ..., mirrored_cluster_id: _Optional[str] = ...) -> None: ...
 
 class PartitionAddition(_message.Message):
     __slots__ = ("log_ends",)
@@ -298,14 +307,18 @@ class ReportMirrorsRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., mirrors: _Optional[_Iterable[_Union[MirrorProgress, _Mapping]]] = ..., renamed: _Optional[bool] = ...) -> None: ...
 
 class MirrorLag(_message.Message):
-    __slots__ = ("high_watermark", "lag_ms", "error")
+    __slots__ = ("high_watermark", "lag_ms", "error", "keep_error", "skips")
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LAG_MS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    KEEP_ERROR_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     high_watermark: int
     lag_ms: int
     error: _error_pb2.ErrorDetail
-    def __init__(self, high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ...) -> None: ...
+    keep_error: _error_pb2.ErrorDetail
+    skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
+    def __init__(self, high_watermark: _Optional[int] = ..., lag_ms: _Optional[int] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., keep_error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...
 
 class ReportMirrorsResponse(_message.Message):
     __slots__ = ("lags",)
@@ -362,13 +375,15 @@ class PullEntry(_message.Message):
     def __init__(self, header: _Optional[bytes] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("start", "entries", "high_watermark", "time_ms")
+    __slots__ = ("start", "entries", "high_watermark", "time_ms", "skips")
     START_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    SKIPS_FIELD_NUMBER: _ClassVar[int]
     start: PullStart
     entries: _containers.RepeatedCompositeFieldContainer[PullEntry]
     high_watermark: int
     time_ms: int
-    def __init__(self, start: _Optional[_Union[PullStart, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[PullEntry, _Mapping]]] = ..., high_watermark: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...
+    skips: _containers.RepeatedCompositeFieldContainer[_record_pb2.OffsetRange]
+    def __init__(self, start: _Optional[_Union[PullStart, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[PullEntry, _Mapping]]] = ..., high_watermark: _Optional[int] = ..., time_ms: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ...) -> None: ...

@@ -317,7 +317,7 @@ class OriginServiceServicer:
     """
 
     def DescribeOrigin(self, request, context):
-        """Lists the topics of this cluster that a link can copy.
+        """Lists the topics of this cluster that a link can copy, as far as the user may see them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
