@@ -457,7 +457,10 @@ impl History {
     }
 
     /// Returns the oldest metadata in the tail `first` or in a later tail.
-    async fn first_metadata_from(&self, first: TailName) -> Result<Option<Metadata>, BucketError> {
+    pub(super) async fn first_metadata_from(
+        &self,
+        first: TailName,
+    ) -> Result<Option<Metadata>, BucketError> {
         for tail in &self.tails.valid {
             if *tail >= first
                 && let Some(index) = self.index(*tail).await?
@@ -470,7 +473,7 @@ impl History {
     }
 
     /// Applies the changes between a checkpoint and a later time.
-    async fn replay_metadata(
+    pub(super) async fn replay_metadata(
         &self,
         base: &Metadata,
         time_ms: i64,

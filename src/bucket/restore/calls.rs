@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::outcome::{self, Outcome};
-use super::{Sources, limit_losses, notes, refusal, replicas_of};
+use super::{Sources, hidden_losses, limit_losses, notes, refusal, replicas_of};
 use crate::calls::{HISTORY_DEFAULT, check_nodes, open, restore_runs, unusable, url_of};
 use crate::history::{History, Moment};
 use crate::owner::Owner;
@@ -80,8 +80,7 @@ pub async fn start(
         losses: outcome.losses(),
         notes: notes(context, &history, outcome).await?,
     };
-    response.losses.extend(history.loss_by_snapshots(&moment).await?);
-    response.losses.extend(history.losses_by_recoveries(&moment, &state).await?);
+    response.losses.extend(hidden_losses(&history, &moment, &state).await?);
 
     if request.validate_only {
         // A real restore lists the objects for its plan, and then stops for the same losses.

@@ -9,6 +9,7 @@
 //! | 4. Give the topics their names, and create the groups | the metadata leader | `outcome` |
 //!
 //! `source` chooses the objects and tails of a log, and `read` reads them for steps 2 and 3.
+//! `takeover` finds the times at which the other cluster of a pair was the primary.
 //!
 //! The coordinators of transactions are not restored. A client that has survived could otherwise
 //! commit half a transaction.
@@ -23,6 +24,7 @@ mod outcome;
 mod plan;
 mod read;
 mod source;
+mod takeover;
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -48,7 +50,7 @@ use self::fill::Target;
 use self::outcome::Outcome;
 use self::source::Loss;
 pub(super) use self::source::Sources;
-use super::history::History;
+use super::history::{History, Moment};
 use super::owner::Owner;
 use super::{change_bucket, wait_for_bucket};
 
@@ -245,8 +247,7 @@ impl Job {
         let began = Instant::now();
         let mut plan = plan::plan(&self.history, &self.sources).await?;
         let mut losses = self.outcome(state).losses();
-        losses.extend(self.history.loss_by_snapshots(&self.sources.moment).await?);
-        losses.extend(self.history.losses_by_recoveries(&self.sources.moment, state).await?);
+        losses.extend(hidden_losses(&self.history, &self.sources.moment, state).await?);
         losses.extend(plan.losses.iter().map(|(log, loss)| self.describe(*log, loss)));
         self.accept(losses).await?;
         tracing::info!(logs = plan.cuts.len(), elapsed = ?began.elapsed(), "planned the restore");
@@ -387,15 +388,13 @@ impl Job {
         let outcome = self.outcome(&state);
         let mut users = Vec::new();
         let mut pair = None;
-        if is_whole
-            && !outcome.is_own_backup()
-            && let Some(newest) = self.history.before(i64::MAX).await?
-        {
-            pair = Some(newest.metadata.state.pair().clone())
-                .filter(|it| takes_over && it.peer.is_some());
+        let last = self.history.before(i64::MAX).await?;
+        let newest = last.as_ref().map_or(&outcome.moment.metadata, |last| &last.metadata.state);
+        if is_whole && !outcome.is_own_backup() {
+            pair = Some(newest.pair().clone()).filter(|it| takes_over && it.peer.is_some());
             // DURABILITY: the users are the newest ones, because a token that was revoked since the
             // time must not work again. The owner of the bucket has newer users than its backup.
-            for user in newest.metadata.state.users() {
+            for user in newest.users() {
                 let mut user = user.clone();
                 // An identity leads to only one user, and a restore overwrites nothing.
                 user.identities.retain(|entry| state.owner_of_identity(entry).is_none());
@@ -423,7 +422,7 @@ impl Job {
         for loss in &report.losses {
             tracing::warn!(loss, "the restore is partial");
         }
-        let mut groups = outcome.final_groups();
+        let mut groups = outcome.final_groups(newest);
         groups.iter_mut().for_each(|group| group.limit_to(self.context.level()));
         let mut topology = outcome.topology();
         topology.limit_to(self.context.level());
@@ -458,6 +457,19 @@ async fn change_restore(
         }
     };
     change_bucket(context, change).await.map(drop)
+}
+
+/// Returns the losses of a moment whose rows look complete. `present` is the metadata of this
+/// cluster.
+async fn hidden_losses(
+    history: &History,
+    moment: &Moment,
+    present: &State,
+) -> Result<Vec<String>, BucketError> {
+    let mut losses = Vec::from_iter(takeover::loss(history, moment).await?);
+    losses.extend(history.loss_by_snapshots(moment).await?);
+    losses.extend(history.losses_by_recoveries(moment, present).await?);
+    Ok(losses)
 }
 
 /// Returns the notes of a restore for the operator: the differences from the cluster of that time

@@ -98,7 +98,7 @@ impl Outcome<'_> {
         let is_renamed = self.is_renamed();
         self.moment.metadata.defined_groups().iter().map(|group| &**group).filter(move |group| {
             if group.mode() == Mode::Link || is_renamed {
-                // Another cluster creates the group of its link again. A renamed topic has other
+                // `link_groups` has the groups of other clusters. A renamed topic has other
                 // readers.
                 return false;
             }
@@ -115,9 +115,22 @@ impl Outcome<'_> {
         })
     }
 
+    /// Returns the groups of other clusters' links that come back, from the `newest` metadata in
+    /// the bucket.
+    ///
+    /// DURABILITY: without its group, the first workers would free the records that a link has not
+    /// copied. No link reads a drill, and a cluster that restores its own backup has these groups.
+    fn link_groups<'a>(&self, newest: &'a State) -> impl Iterator<Item = &'a Group> {
+        let is_wanted = self.restore.takes_over && !self.is_renamed();
+        newest.defined_groups().iter().map(|group| &**group).filter(move |group| {
+            let is_of_link = group.mode() == Mode::Link && !group.is_of_standby();
+            is_wanted && is_of_link && self.state.groups().named(&group.name).is_none()
+        })
+    }
+
     /// Returns the groups for the command that ends the restore. The hidden topics must be
-    /// complete.
-    pub(super) fn final_groups(&self) -> Vec<StoredGroup> {
+    /// complete. `newest` is the newest metadata in the bucket.
+    pub(super) fn final_groups(&self, newest: &State) -> Vec<StoredGroup> {
         let mut hidden = BTreeMap::new();
         for topic in self.state.topics() {
             if let Some(restore) = &topic.restore {
@@ -125,7 +138,7 @@ impl Outcome<'_> {
             }
         }
         let mut groups = Vec::new();
-        for former in self.groups() {
+        for former in self.groups().chain(self.link_groups(newest)) {
             let mut group = former.definition(Some);
             if self.is_drill() {
                 group.forget_webhook_secrets();
@@ -246,6 +259,18 @@ impl Outcome<'_> {
         self.note_groups(&mut notes);
         self.note_other_topics(&mut notes);
         self.note_exchanges(&mut notes);
+        for group in self.link_groups(newest) {
+            let text = "these groups keep records for the links of other clusters; create those \
+                        links again, or delete the groups";
+            notes.add(text, &group.name);
+        }
+        if let Some(peer) = &self.moment.metadata.pair().peer
+            && !self.is_own_backup()
+        {
+            let text = "the bucket lacks a takeover that its cluster has never learned of; in that \
+                        case, use the bucket of the other cluster of the pair";
+            notes.add(text, &peer.name);
+        }
         if self.restore.is_whole {
             let newest = if self.is_own_backup() { self.state } else { newest };
             let then = &self.moment.metadata;

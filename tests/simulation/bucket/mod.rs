@@ -2,6 +2,7 @@
 //! `random::restores_have_the_cluster_of_their_time` adds random changes.
 
 mod faults;
+mod other_clusters;
 mod reads;
 mod recoveries;
 mod restores;
