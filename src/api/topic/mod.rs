@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use quipu_engine::cluster::command::{
     ADDITIONS_MAX, AddPartitions, AlterTopic, CLEANUP_POLICY, CommandKind, CreateTopic,
-    DeleteMirror, DeleteTopic, Id, NodeState, Partition, PartitionAddition, Placement, SET_ASIDE_PREFIX, Topic,
-    is_compacted, log_of,
+    DeleteMirror, DeleteTopic, Id, NodeState, Partition, PartitionAddition, Placement,
+    SET_ASIDE_PREFIX, Topic, is_compacted, log_of,
 };
 use quipu_engine::cluster::{
     PARTITIONS_MAX, REPLICAS_MAX, Rejection, State, TOPIC_PARTITIONS_MAX, placement,
