@@ -41,18 +41,15 @@ pub(super) async fn loss(
     )))
 }
 
-/// Returns the pair as it was when the primary of a moment left its role or its epoch. Returns
+/// Returns the pair as it was when the primary of a moment first learned of a later epoch. Returns
 /// `None` if the bucket has no such change.
 async fn next_pair(history: &History, moment: &Moment) -> Result<Option<Pair>, BucketError> {
     let Some(before) = history.before(moment.time_ms).await? else { return Ok(None) };
     let cluster = before.metadata.cluster;
     let epoch = moment.metadata.pair().epoch;
-    // A cluster becomes the primary again only in a later epoch, so both searches can bisect.
-    let has_changed = |state: &State| {
-        let pair = state.pair();
-        state.applied_index() > moment.metadata.applied_index()
-            && (pair.is_standby() || pair.epoch != epoch)
-    };
+    // Epochs only rise, so both searches can bisect. A fenced primary keeps its epoch until it
+    // learns of the takeover.
+    let has_changed = |state: &State| state.pair().epoch > epoch;
     let mut last = before.metadata;
     let mut next: Option<Metadata> = None;
     let mut tails =
