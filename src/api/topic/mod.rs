@@ -476,7 +476,9 @@ pub async fn delete(
     context.try_catch_up().await;
     let found = context.lookup(&request.name, &request.id).await?;
     let id = found.topic().id;
-    let groups = recopy::progress_to_keep(context, found.topic(), call).await?;
+    let state = context.local_state()?;
+    check_may_copy_again(&state, found.topic())?;
+    let groups = recopy::progress_to_keep(context, &state, found.topic(), call).await;
     let delete = DeleteTopic { id, began_ms: Some(now_ms()) };
     let delete = if groups.is_empty() {
         CommandKind::DeleteTopic(delete)
@@ -489,6 +491,25 @@ pub async fn delete(
     context.propose_until(call.deadline, delete, |state| state.is_deleted(id)).await?;
     flush_all(context, call).await;
     Ok(api::DeleteTopicResponse { id: found.id().to_string() })
+}
+
+/// Refuses to delete a mirror that its link would copy again while Kafka clients read it. Without
+/// any error, they could keep their old offsets, or ignore the new leaders (librdkafka issue 4898).
+fn check_may_copy_again(state: &State, topic: &Topic) -> Result<(), Error> {
+    let Some(link) = state.link_of(topic) else { return Ok(()) };
+    if link.excludes(link.original_name(&topic.name)) {
+        return Ok(());
+    }
+    for group in state.groups().iter() {
+        if group.has_kafka_members() && group.assignments.iter().any(|it| it.topic == topic.id) {
+            return Err(Error::Precondition(format!(
+                "Kafka clients of group {} read the mirror {}, and cannot follow its new copy: \
+                 stop them first, or exclude the topic from link {} if it is no longer needed",
+                group.name, topic.name, link.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Serves a DescribeTopic request: returns a topic with the last measured sizes of its partitions.

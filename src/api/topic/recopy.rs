@@ -8,8 +8,6 @@
 //! # Invariants
 //! * Whatever cannot be stored is redelivered, and never skipped.
 
-use std::collections::BTreeMap;
-
 use prost::Message as _;
 use quipu_engine::cluster::command::{FormerProgress, Topic, topic_of};
 use quipu_engine::cluster::{COMMAND_BYTES_MAX, State};
@@ -38,168 +36,118 @@ const PROGRESS_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
 
 /// Returns the progress of the groups of a topic that is going to be deleted, if it is the mirror
 /// of a link. Leaves half of the call's time to the deletion.
-///
-/// # Errors
-/// The link would copy the mirror again, but its readers could not continue.
 pub(super) async fn progress_to_keep(
     context: &Context,
+    state: &State,
     topic: &Topic,
     call: RequestContext,
-) -> Result<Vec<FormerProgress>, Error> {
-    let state = context.local_state()?;
-    let Some(link) = state.link_of(topic) else { return Ok(Vec::new()) };
-    let call = RequestContext { deadline: Instant::now() + call.time_left() / 2, ..call };
-    let groups: Vec<_> = state.groups().iter().filter(|group| reads(group, topic)).collect();
-    let is_copied_again = !link.excludes(link.original_name(&topic.name));
-    let refusal = |problem: String, remedy: &str| {
-        Error::Precondition(format!(
-            "{problem}: {remedy} first, or exclude the topic from link {} if it is no longer needed",
-            link.name
-        ))
-    };
-    let is_read = |group: &Group| group.assignments.iter().any(|it| it.topic == topic.id);
-    if is_copied_again
-        && let Some(group) = groups.iter().find(|it| it.has_kafka_members() && is_read(it))
-    {
-        // Without any error, they could ignore the new leaders (librdkafka issue 4898).
-        let problem = format!(
-            "Kafka clients of group {} read the mirror {}, and cannot follow its new copy",
-            group.name, topic.name
-        );
-        return Err(refusal(problem, "stop them"));
+) -> Vec<FormerProgress> {
+    if state.link_of(topic).is_none() || state.level() < Level::SECOND {
+        return Vec::new();
     }
+    let groups: Vec<_> = state.groups().iter().filter(|group| reads(group, topic)).collect();
+    let call = with_half_time(call);
     let mut asked = Vec::new();
     for group in &groups {
-        asked.push(progress_of(context, &state, group, topic, call));
+        asked.push(progress_of(context, state, group, topic, call));
     }
     let mut all = Vec::new();
-    let mut bytes = 0;
-    for (group, (mut progress, has_only_copy)) in
-        groups.iter().zip(buffered(asked.into_iter()).await)
-    {
-        if has_only_copy && is_copied_again {
-            // DURABILITY: the origin frees the records that a queue keeps in its own state.
-            let problem = format!(
-                "queue {} has the only copy of old dead letters or delayed jobs of the mirror {}",
-                group.name, topic.name
-            );
-            return Err(refusal(problem, "finish or drop them"));
-        }
-        if bytes + progress.encoded_len() > PROGRESS_BYTES_MAX {
+    let mut free_bytes = PROGRESS_BYTES_MAX;
+    for (group, mut progress) in groups.iter().zip(buffered(asked.into_iter()).await) {
+        if progress.encoded_len() > free_bytes {
             warn_of_repetition(group, topic, "the progress of all groups is too large");
             progress.partitions.iter_mut().for_each(|it| *it = it.part(0..u64::MAX, 0));
         }
-        if bytes + progress.encoded_len() <= PROGRESS_BYTES_MAX
-            && progress.partitions.iter().any(|partition| partition.end > 0)
-            && state.level() >= Level::SECOND
-        {
-            bytes += progress.encoded_len();
+        let has_progress = progress.partitions.iter().any(|partition| partition.end > 0);
+        if has_progress && progress.encoded_len() <= free_bytes {
+            free_bytes -= progress.encoded_len();
             all.push(progress);
         }
     }
-    Ok(all)
+    all
 }
 
-/// Reads the progress of a group in a mirror. Also returns true if the group is a queue that has
-/// moved records out of the log.
+fn with_half_time(call: RequestContext) -> RequestContext {
+    RequestContext { deadline: Instant::now() + call.time_left() / 2, ..call }
+}
+
 async fn progress_of(
     context: &Context,
     state: &State,
     group: &Group,
     topic: &Topic,
     call: RequestContext,
-) -> (FormerProgress, bool) {
+) -> FormerProgress {
     let start = |partition| group.start_offset(topic.id, partition).unwrap_or(0);
     let logs: Vec<_> = (0..).zip(topic.logs()).map(|(n, (log, _))| (log, start(n))).collect();
-    let offsets = lag::inspect(context, group.id, logs.clone(), call).await;
+    // A partition without a leader must not take all the time of the others.
+    let offsets = lag::inspect(context, group.id, logs.clone(), with_half_time(call)).await;
     let mut asked = Vec::new();
     for ((log, _), found) in logs.iter().zip(offsets) {
         asked.push(async move {
             let found = found?;
             let mut progress = Upcoming { end: found.offset, ..Upcoming::default() };
-            let mut has_only_copy = false;
-            if group.mode().is_queue() && found.diverged_offset != Some(0) {
-                add_unfinished(context, group.id, *log, &mut progress, call).await?;
-                let kept = list(context, group.id, *log, OpenRecordKind::Kept, call).await?;
-                has_only_copy = !kept.is_empty();
-                if let Some(former) = former_of(state, *log, group.id)
-                    && found.reset_id == 0
-                    && found.offset < former.end
-                {
-                    // This mirror has not caught up with its predecessor yet.
-                    let rest = former.part(found.offset..u64::MAX, usize::MAX);
-                    progress.end = rest.end;
-                    progress.records.extend(rest.records);
-                    progress.dead_letters.extend(rest.dead_letters);
-                }
+            if group.mode().is_queue() {
+                progress = with_unfinished(context, group.id, *log, found.offset, call).await?;
+            }
+            if let Some(former) = former_of(state, *log, group.id)
+                && group.mode().is_queue()
+                && found.reset_id == 0
+                && found.offset < former.end
+                && progress.end == found.offset
+            {
+                // The queue has not caught up with its progress in the previous mirror yet.
+                let rest = former.part(found.offset..u64::MAX, usize::MAX);
+                progress.end = rest.end;
+                progress.records.extend(rest.records);
+                progress.dead_letters.extend(rest.dead_letters);
             }
             // DURABILITY: the next mirror has other records after a divergence.
             let common = 0..found.diverged_offset.unwrap_or(u64::MAX);
-            Ok::<_, Error>((progress.part(common, UNFINISHED_MAX), has_only_copy))
+            Ok::<_, Error>(progress.part(common, UNFINISHED_MAX))
         });
     }
-    let mut all = FormerProgress { group: group.id, partitions: Vec::new() };
-    let mut has_any_only_copy = false;
-    for read in buffered(asked.into_iter()).await {
+    let mut partitions = Vec::new();
+    for progress in buffered(asked.into_iter()).await {
         // The operator must be able to delete a mirror whose partition has no leader.
-        let (progress, has_only_copy) = read.unwrap_or_else(|error| {
+        partitions.push(progress.unwrap_or_else(|error| {
             warn_of_repetition(group, topic, &error.to_string());
-            Default::default()
-        });
-        all.partitions.push(progress);
-        has_any_only_copy |= has_only_copy;
+            Upcoming::default()
+        }));
     }
-    (all, has_any_only_copy)
+    FormerProgress { group: group.id, partitions }
 }
 
-/// Adds the open records of a queue to its cursor in `progress`.
+/// Returns the open records of a queue before its `cursor`. The result ends earlier if there are
+/// more than [`UNFINISHED_MAX`].
 ///
-/// DURABILITY: the cursor was read first, so each unlisted record before it is finished. The kept
-/// records are listed last, because a record can move out of the log between the two lists.
-async fn add_unfinished(
+/// DURABILITY: the cursor was read first, so each unlisted record before it is finished. All open
+/// records are in the log, because a mirror has no retention of its own that would move them out.
+async fn with_unfinished(
     context: &Context,
     queue: GroupId,
     log: LogId,
-    progress: &mut Upcoming,
+    cursor: u64,
     call: RequestContext,
-) -> Result<(), Error> {
-    let mut open = BTreeMap::new();
-    for kind in [OpenRecordKind::InLog, OpenRecordKind::Kept] {
-        let records = list(context, queue, log, kind, call).await?;
-        if let Some(first_omitted) = records.get(UNFINISHED_MAX) {
-            progress.end = progress.end.min(first_omitted.offset);
-        }
-        open.extend(records.into_iter().map(|record| (record.offset, record)));
-    }
-    for record in open.into_values().filter(|it| it.offset < progress.end && !it.is_deleted) {
-        let OpenRecord { offset, deliver_at_ms, key, is_dead, error, .. } = record;
-        if is_dead {
-            progress.dead_letters.push(DeadLetter { offset, error });
-        } else {
-            progress.records.push(UpcomingRecord { offset, deliver_at_ms, key });
-        }
-    }
-    Ok(())
-}
-
-/// Lists the open records of a kind, until there are more than [`UNFINISHED_MAX`].
-async fn list(
-    context: &Context,
-    queue: GroupId,
-    log: LogId,
-    kind: OpenRecordKind,
-    call: RequestContext,
-) -> Result<Vec<OpenRecord>, Error> {
-    let count_max = open::COUNT_MAX;
-    let mut request = ListOpenRequest { count_max, kind: kind.into(), ..Default::default() };
-    let mut records = Vec::new();
-    while records.len() <= UNFINISHED_MAX {
-        let page = open::list(context, queue, log, request.clone(), call).await?;
+) -> Result<Upcoming, Error> {
+    let mut progress = Upcoming { end: cursor, ..Upcoming::default() };
+    let kind = OpenRecordKind::InLog.into();
+    let mut request = ListOpenRequest { count_max: open::COUNT_MAX, kind, ..Default::default() };
+    while progress.count() <= UNFINISHED_MAX {
+        let mut page = open::list(context, queue, log, request.clone(), call).await?;
+        page.retain(|record| record.offset < cursor);
         let Some(last) = page.last() else { break };
         request.from_offset = last.offset + 1;
-        records.extend(page);
+        for record in page.into_iter().filter(|record| !record.is_deleted) {
+            let OpenRecord { offset, deliver_at_ms, key, is_dead, error, .. } = record;
+            if is_dead {
+                progress.dead_letters.push(DeadLetter { offset, error });
+            } else {
+                progress.records.push(UpcomingRecord { offset, deliver_at_ms, key });
+            }
+        }
     }
-    Ok(records)
+    Ok(progress.part(0..cursor, UNFINISHED_MAX))
 }
 
 fn warn_of_repetition(group: &Group, topic: &Topic, reason: &str) {
