@@ -6,7 +6,7 @@
 
 JOBS=(
     replicas simulation scripts power-cuts chaos chaos-bucket chaos-pair tls operations kafka
-    clients pages release planted-engine planted-nodes fuzz-storage fuzz-wire
+    clients pages release packages planted-engine planted-nodes fuzz-storage fuzz-wire
 )
 # The Debian packages that the jobs need in addition. They also need micromamba.
 NIGHT_PACKAGES=(buildah iptables podman postgresql runc)
@@ -76,6 +76,10 @@ job_pages() {
 
 job_release() {
     step 'release files' bash deploy/release && step 'installation' slow pages::install
+}
+
+job_packages() {
+    step 'installation from packages and from Git' bash tests/packages
 }
 
 # Runs all that the other jobs leave, so that no new test is forgotten.
