@@ -41,6 +41,7 @@ use http::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION, X_CONT
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body as _;
 use http_body_util::Full;
+use percent_encoding::percent_decode_str;
 use quipu_api::Error;
 use quipu_api::gate::Gate;
 use quipu_api::limits::compute::ThreadBudget;
@@ -192,7 +193,7 @@ impl Web {
             return connect::answer(port, from.client, self.threads, request).await;
         }
         if let Some(topic) = path.strip_prefix(TOPICS) {
-            let topic = query::decode(topic);
+            let topic = percent_decode_str(topic).decode_utf8_lossy().into_owned();
             return records::answer(port, from.client, topic, self.threads, request).await;
         }
         if !is_read {

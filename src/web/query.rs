@@ -20,9 +20,7 @@ impl Query {
         if percent_decode_str(text).decode_utf8().is_err() {
             return Err(Error::field("a parameter", "UTF-8; use the Produce call for binary keys"));
         }
-        let parts = text.split('&').filter(|part| !part.is_empty());
-        let pairs = parts.map(|part| part.split_once('=').unwrap_or((part, "")));
-        let query = Self(pairs.map(|(name, value)| (decode(name), decode(value))).collect());
+        let query = Self(form_urlencoded::parse(text.as_bytes()).into_owned().collect());
         match query.0.iter().find(|(name, _)| !allowed.contains(&name.as_str())) {
             Some((name, _)) => {
                 let expected = format!("one of {}, not {name:?}", allowed.join(", "));
@@ -71,9 +69,4 @@ impl Query {
         let has_name = move |(found, _): &&(String, String)| found == name;
         self.0.iter().filter(has_name).map(|(_, value)| value.as_str())
     }
-}
-
-/// Decodes a part of an address. `+` is a space, as in forms.
-pub(super) fn decode(text: &str) -> String {
-    percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
 }

@@ -3,11 +3,12 @@
 //!
 //! For example, `Tag.1.Key=team&Tag.1.Value=shop` is `{"Tags": {"team": "shop"}}` in JSON.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::io;
 
 use http::Uri;
-use percent_encoding::percent_decode_str;
+use quick_xml::escape::partial_escape;
+use quick_xml::events::{BytesText, Event};
 use serde_json::{Map, Value, json};
 
 /// A list or map of a service: its name in JSON, the name of each item in this protocol, and its
@@ -25,20 +26,16 @@ pub(super) enum Shape {
     Map(&'static str),
 }
 
+type Xml = quick_xml::Writer<Vec<u8>>;
+
 /// Parameters by their names.
 type Parameters = BTreeMap<String, String>;
 
 /// Returns the operation of a request, and its parameters from the query string and the body.
 pub(super) fn parse(collections: &[Collection], uri: &Uri, body: &[u8]) -> (String, Value) {
-    let body = String::from_utf8_lossy(body);
-    let parameters = uri.query().into_iter().chain([&*body]).flat_map(|text| text.split('&'));
-    let decode =
-        |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
-    let parameters = parameters.filter(|parameter| !parameter.is_empty()).map(|parameter| {
-        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
-        (decode(name), decode(value))
-    });
-    let mut parameters: Parameters = parameters.collect();
+    let forms = [uri.query().unwrap_or_default().as_bytes(), body];
+    let mut parameters: Parameters =
+        forms.into_iter().flat_map(|form| form_urlencoded::parse(form).into_owned()).collect();
     let operation = parameters.remove("Action").unwrap_or_default();
     let request = object(collections, Some(&operation), parameters);
     (operation, request)
@@ -126,56 +123,85 @@ pub(super) fn respond(
     content: &Value,
     request_id: &str,
 ) -> String {
-    let mut result = String::new();
-    write(&mut result, content, collections, operation);
-    format!(
-        "<{operation}Response><{operation}Result>{result}</\
-         {operation}Result><ResponseMetadata><RequestId>{request_id}</RequestId></\
-         ResponseMetadata></{operation}Response>"
-    )
+    document(&format!("{operation}Response"), |xml| {
+        let result = format!("{operation}Result");
+        element(xml, &result, |xml| write(xml, content, collections, operation))?;
+        element(xml, "ResponseMetadata", |xml| text_element(xml, "RequestId", request_id))
+    })
 }
 
 /// Returns the response to an operation that failed. `culprit` is the sender or the receiver.
 pub(super) fn fail(culprit: &str, code: &str, message: &str, request_id: &str) -> String {
-    let message = escape(message);
-    format!(
-        "<ErrorResponse><Error><Type>{culprit}</Type><Code>{code}</Code><Message>{message}</\
-         Message></Error><RequestId>{request_id}</RequestId></ErrorResponse>"
-    )
+    document("ErrorResponse", |xml| {
+        element(xml, "Error", |xml| {
+            text_element(xml, "Type", culprit)?;
+            text_element(xml, "Code", code)?;
+            text_element(xml, "Message", message)
+        })?;
+        text_element(xml, "RequestId", request_id)
+    })
 }
 
 /// Appends a JSON value as XML. Each field of an object becomes an element, and a list or a map
 /// becomes one element for each item. `collections` has the names of these elements.
-fn write(xml: &mut String, value: &Value, collections: &[Collection], operation: &str) {
+fn write(
+    xml: &mut Xml,
+    value: &Value,
+    collections: &[Collection],
+    operation: &str,
+) -> io::Result<()> {
     let object = match value {
         Value::Object(object) => object,
-        Value::String(text) => return xml.push_str(&escape(text)),
-        other => return xml.push_str(&other.to_string()),
+        Value::String(string) => return text(xml, string),
+        other => return text(xml, &other.to_string()),
     };
     for (name, value) in object {
         let collection = collections.iter().find(|(known, ..)| known == name);
         let tag =
             collection.map_or(name.as_str(), |found| found.1).replace("{operation}", operation);
-        // For `Tags.member`, one element `Tags` encloses all elements `member`.
-        let (outer, tag) =
-            tag.split_once('.').map_or((None, &*tag), |(outer, tag)| (Some(outer), tag));
-        xml.extend(outer.map(|outer| format!("<{outer}>")));
-        let mut add = |value: &Value| {
-            xml.push_str(&format!("<{tag}>"));
-            write(xml, value, collections, operation);
-            xml.push_str(&format!("</{tag}>"));
-        };
-        match (collection, value) {
-            (Some(&(.., Shape::Map(key))), Value::Object(entries)) => {
-                // An item has the fields `key` and `value`, or else `Name` or `Key`, and `Value`.
-                let field = if key == "key" { "value" } else { "Value" };
-                entries.iter().for_each(|(name, value)| add(&json!({key: name, field: value})));
+        let items = |xml: &mut Xml, tag: &str| {
+            let mut add =
+                |item: &Value| element(xml, tag, |xml| write(xml, item, collections, operation));
+            match (collection, value) {
+                (Some(&(.., Shape::Map(key))), Value::Object(entries)) => {
+                    // An item has the fields `key` and `value`, or `Name` or `Key`, and `Value`.
+                    let field = if key == "key" { "value" } else { "Value" };
+                    entries.iter().try_for_each(|(name, it)| add(&json!({key: name, field: it})))
+                }
+                (_, Value::Array(items)) => items.iter().try_for_each(add),
+                (_, value) => add(value),
             }
-            (_, Value::Array(items)) => items.iter().for_each(add),
-            (_, value) => add(value),
+        };
+        // For `Tags.member`, one element `Tags` encloses all elements `member`.
+        match tag.split_once('.') {
+            Some((outer, tag)) => element(xml, outer, |xml| items(xml, tag))?,
+            None => items(xml, &tag)?,
         }
-        xml.extend(outer.map(|outer| format!("</{outer}>")));
     }
+    Ok(())
+}
+
+fn document(root: &str, content: impl FnOnce(&mut Xml) -> io::Result<()>) -> String {
+    let mut xml = Xml::new(Vec::new());
+    element(&mut xml, root, content).expect("writing to memory cannot fail");
+    String::from_utf8(xml.into_inner()).expect("all parts are text")
+}
+
+fn element(
+    xml: &mut Xml,
+    name: &str,
+    content: impl FnOnce(&mut Xml) -> io::Result<()>,
+) -> io::Result<()> {
+    xml.create_element(name).write_inner_content(content).map(drop)
+}
+
+fn text_element(xml: &mut Xml, name: &str, content: &str) -> io::Result<()> {
+    element(xml, name, |xml| text(xml, content))
+}
+
+fn text(xml: &mut Xml, text: &str) -> io::Result<()> {
+    let escaped = partial_escape(clean(text.to_owned()));
+    xml.write_event(Event::Text(BytesText::from_escaped(escaped)))
 }
 
 /// Replaces the characters that XML cannot have. Callers compute checksums from the result.
@@ -191,14 +217,6 @@ pub(super) fn clean(text: String) -> String {
     } else {
         text.chars().map(|c| if is_allowed(c) { c } else { '\u{fffd}' }).collect()
     }
-}
-
-fn escape(text: &str) -> Cow<'_, str> {
-    if !text.contains(['&', '<', '>', '\r']) {
-        return text.into();
-    }
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    text.replace('\r', "&#13;").into()
 }
 
 #[cfg(test)]
