@@ -12,6 +12,7 @@ use quipu_api::names::RESERVED_PREFIX;
 use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::Rejection;
 use quipu_engine::group::{GENERATED_PREFIX, Group, QueueRole, REPLY_PREFIX};
+use quipu_protocol::advice;
 
 use super::arguments::{difference, queue_of, unwanted_limit};
 use super::client::{Client, ExclusiveQueue};
@@ -167,7 +168,7 @@ fn name_is_taken(allowed: &Authorized<to::Describe>, queue: &Group) -> Exception
             )
         }
         // DURABILITY: the topic would be deleted together with the new queue.
-        Some(topic) if state.groups().named(name).is_none() => format!(
+        Some(topic) if state.groups().named(name).is_none() => advice!(
             "the topic '{topic}' exists without a queue; run `quipu topic delete {topic}`, or \
              create a queue for it: see `quipu queue create --help`",
             topic = topic.name

@@ -15,6 +15,7 @@ use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease, Restore};
 use quipu_engine::cluster::command::Node;
+use quipu_protocol::advice;
 use quipu_protocol::proto::internal::{CheckBucketRequest, CheckBucketResponse};
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::NodeId;
@@ -184,9 +185,11 @@ fn check_may_replace(
     let cluster = &owner.cluster;
     if !is_known {
         // DURABILITY: the cleaner would delete the backup of that cluster.
-        return Err(Error::Precondition(format!(
+        return Err(Error::Precondition(advice!(
             "{url} belongs to the cluster {cluster}; choose another prefix, or take over its \
-             topics with `quipu backup restore {url}`"
+             topics with `quipu backup restore {url}`",
+            url,
+            cluster
         )));
     }
     if !is_forced {

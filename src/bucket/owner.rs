@@ -21,6 +21,7 @@ use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::bucket::{Bucket, BucketMode, Lease};
 use quipu_engine::partition::archive::CLOCK_JUMP_MS;
 use quipu_engine::wait;
+use quipu_protocol::advice;
 use quipu_protocol::types::text::time;
 use quipu_protocol::types::{Id, Level, now_ms};
 use serde::{Deserialize, Serialize};
@@ -180,21 +181,24 @@ impl Permit {
     fn revoke(&self, url: &str, owner: Option<Owner>) -> Error {
         self.valid_until.send_replace(None);
         Error::Precondition(match owner {
-            None => format!(
+            None => advice!(
                 "{url} lacks the object `owner`, or that object is damaged, so the nodes upload \
                  nothing; if the bucket is the right one and is mounted, run `quipu backup set \
-                 {url}`"
+                 {url}`",
+                url
             ),
-            Some(owner) if owner.is_cluster_of(&self.context) => format!(
+            Some(owner) if owner.is_cluster_of(&self.context) => advice!(
                 "another copy of this cluster has used {url} since the snapshots of these disks, \
                  so the nodes do not change the bucket; if that copy is gone, run `quipu backup \
-                 set {url}`"
+                 set {url}`",
+                url
             ),
-            Some(owner) => format!(
-                "the cluster {} has taken over {url}, so the nodes do not change the bucket, and \
-                 their old records there can disappear; if that cluster is gone, take the bucket \
-                 back with `quipu backup set {url} --force`",
-                owner.cluster
+            Some(owner) => advice!(
+                "the cluster {other} has taken over {url}, so the nodes do not change the bucket, \
+                 and their old records there can disappear; if that cluster is gone, take the \
+                 bucket back with `quipu backup set {url} --force`",
+                url,
+                other = owner.cluster
             ),
         })
     }

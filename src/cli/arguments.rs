@@ -1,17 +1,21 @@
 //! Parses the command line, and reports why it is invalid.
 
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::str::FromStr;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Command, CommandFactory as _, FromArgMatches as _};
 use quipu_protocol::types::secret;
 
+use super::output::tell_lines;
 use super::{Cli, other_tools};
+
+/// Stands for the spaces of an example while clap wraps the help, so that it can be pasted.
+const NO_BREAK: &str = "\u{a0}";
 
 /// Returns the arguments of the process. Exits if they are invalid, or ask for help.
 pub(super) fn parse() -> Cli {
-    let mut command = ignoring_case(Cli::command());
+    let mut command = with_unbroken_examples(ignoring_case(Cli::command()));
     let parsed = command.try_get_matches_from_mut(std::env::args_os()).and_then(|mut matches| {
         Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
     });
@@ -32,10 +36,23 @@ fn ignoring_case(command: Command) -> Command {
     command.mut_subcommands(ignoring_case)
 }
 
+fn with_unbroken_examples(command: Command) -> Command {
+    let command = command.mut_subcommands(with_unbroken_examples);
+    let Some(notes) = command.get_after_help().map(ToString::to_string) else { return command };
+    let protect = |line: &str| {
+        let is_example = line.starts_with("  ") && line.contains("quipu ");
+        if is_example { line.replace(' ', NO_BREAK) } else { line.to_owned() }
+    };
+    command.after_help(notes.split_inclusive('\n').map(protect).collect::<String>())
+}
+
 /// Prints why the arguments are invalid, or the requested help, and exits.
 fn exit_with_usage(mut error: clap::Error) -> ! {
     if !error.use_stderr() {
-        error.exit();
+        let help = error.render().ansi().to_string().replace(NO_BREAK, " ");
+        // The reader of a pipe may have seen enough.
+        let _ = write!(anstream::stdout(), "{help}");
+        std::process::exit(error.exit_code());
     }
     let args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
     let args = Vec::from_iter(args);
@@ -63,8 +80,7 @@ fn exit_with_usage(mut error: clap::Error) -> ! {
             text = text.replace(&format!(":{password}"), ":***");
         }
     }
-    // Without standard error, nothing can be reported.
-    let _ = write!(io::stderr(), "{text}");
+    tell_lines(&text.replace(NO_BREAK, " "));
     std::process::exit(error.exit_code())
 }
 

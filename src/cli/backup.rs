@@ -18,7 +18,7 @@ use super::api_message::ApiMessage;
 use super::arguments::item;
 use super::confirmation::Confirmation;
 use super::offset_spec::{announce_time, parse_local_time};
-use super::output::{Output, count, time};
+use super::output::{Output, count, tell, time};
 use super::{ExitStatus, progress};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -462,7 +462,10 @@ async fn follow(client: &Client) -> anyhow::Result<Option<RestoreReport>> {
         bar.set_position(restore.complete_partitions.into());
         if restore.error != error && !restore.error.is_empty() {
             let hint = "the cluster keeps trying; `quipu backup restore --cancel` gives up";
-            bar.suspend(|| eprintln!("waiting: {}\nhint: {hint}", restore.error));
+            bar.suspend(|| {
+                tell(format!("waiting: {}", restore.error));
+                tell(format!("hint: {hint}"));
+            });
         }
         error = restore.error;
         sleep(POLL_INTERVAL).await;

@@ -5,6 +5,7 @@ mod resize;
 
 use quipu_client::Client;
 use quipu_control::problems::Health;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     DescribeClusterResponse, GetMetricsRequest, ListClientsRequest, Upgrade,
 };
@@ -16,7 +17,7 @@ use super::api_message::ApiMessage;
 use super::arguments::item;
 use super::confirmation::Confirmation;
 use super::connection::with_topic_hint;
-use super::output::{Color, Format, Output, Table, optional, or_dash, time};
+use super::output::{Color, Format, Output, Table, optional, or_dash, tell, time};
 use super::{ExitStatus, completions, node};
 
 #[derive(Debug, clap::Args)]
@@ -103,7 +104,10 @@ pub(super) async fn run(
             let request =
                 GetMetricsRequest { node_id: *node, names: names.clone(), history_of_group: None };
             let metrics = client.call(request).await?;
-            output.result(&ApiMessage::of(&metrics), metrics.text.trim_end())?;
+            match output.format {
+                Format::Json => output.json(&ApiMessage::of(&metrics))?,
+                Format::Table => output.bytes(metrics.text.as_bytes())?,
+            }
         }
         Subcommand::Move(args) => args.run(client, output).await?,
         Subcommand::Rebalance(args) => rebalance::run(args, client, output).await?,
@@ -142,13 +146,16 @@ impl Move {
             return output.result(&moved, &format!("node {leader} leads {topic}/{partition}"));
         }
         if replicas.len() == 2 {
-            eprintln!("{}", crate::topic::TWO_REPLICAS);
+            tell(crate::topic::TWO_REPLICAS);
         }
         let call = client.move_partition(topic, *partition, replicas.clone());
         with_topic_hint(client, topic, call).await?;
-        let text = format!(
-            "moving {topic}/{partition} to {}; `quipu topic describe {topic}` shows the progress",
-            node_names(replicas)
+        let text = advice!(
+            "moving {topic}/{partition} to {nodes}; `quipu topic describe {topic}` shows the \
+             progress",
+            topic,
+            partition,
+            nodes = node_names(replicas)
         );
         output.result(&json!({"topic": topic, "partition": partition, "replicas": replicas}), &text)
     }
@@ -180,7 +187,7 @@ async fn print_clients(
     if listed.silent_node_ids.is_empty() {
         return Ok(ExitStatus::Good);
     }
-    eprintln!("warning: no answer from {}", node_names(&listed.silent_node_ids));
+    tell(format!("warning: no answer from {}", node_names(&listed.silent_node_ids)));
     Ok(ExitStatus::Bad)
 }
 

@@ -4,6 +4,8 @@
 
 use std::io::{self, IsTerminal as _};
 
+use crate::output::{prompt, tell, tell_lines};
+
 /// The option of all commands that destroy data.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct Confirmation {
@@ -25,12 +27,12 @@ impl Confirmation {
     /// The terminal cannot be read.
     pub(super) fn is_given(self, action: &str) -> io::Result<bool> {
         if !self.yes && !has_terminal() {
-            eprintln!("nothing was changed; to {action}, add --yes");
+            tell(format!("nothing was changed; to {action}, add --yes"));
             return Ok(false);
         }
         let is_given = self.yes || is_confirmed(action)?;
         if !is_given {
-            eprintln!("nothing was changed");
+            tell("nothing was changed");
         }
         Ok(is_given)
     }
@@ -50,16 +52,16 @@ impl Confirmation {
             return Ok(());
         }
         let Some(loss) = loss().await? else { return Ok(()) };
-        eprintln!("{loss}");
+        tell_lines(&loss);
         if !has_terminal() {
-            eprintln!("to continue, add --yes");
+            tell("to continue, add --yes");
         }
         if has_terminal() && is_confirmed("continue")? { Ok(()) } else { Err(Declined.into()) }
     }
 }
 
 fn is_confirmed(action: &str) -> io::Result<bool> {
-    eprint!("Type yes to {action}: ");
+    prompt(&format!("Type yes to {action}: "));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     Ok(answer.trim().eq_ignore_ascii_case("yes"))

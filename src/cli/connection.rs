@@ -13,14 +13,17 @@ use quipu_client::{
 };
 use quipu_engine::storage::fs::os::read_whole;
 use quipu_node::config::nearest;
+use quipu_protocol::advice;
 use quipu_protocol::tls::bare_token;
 use quipu_protocol::types::input::{items, unquoted};
 use quipu_protocol::types::parse_duration;
 use quipu_protocol::types::secret;
+use quipu_protocol::types::text::printable;
 
 use self::diagnosis::diagnose;
 use super::context::{Cluster, Contexts};
 use super::{Cli, completions, message, remote_error};
+use crate::output::tell;
 
 mod diagnosis;
 
@@ -271,7 +274,8 @@ async fn report_retries(client: Client, config: ClientConfig, timeout: Duration)
         }
         if reported.as_ref() != Some(&diagnosis.cause) {
             let timeout = humantime::format_duration(timeout);
-            eprintln!("waiting up to {timeout}: {}\nhint: {}", diagnosis.cause, diagnosis.remedy);
+            tell(format!("waiting up to {timeout}: {}", diagnosis.cause));
+            tell(format!("hint: {}", diagnosis.remedy));
             reported = Some(diagnosis.cause);
         }
         tokio::time::sleep(REPORT_INTERVAL).await;
@@ -329,7 +333,7 @@ pub(super) async fn with_group_hint<T>(
     group: &str,
     call: impl Future<Output = Result<T, Error>>,
 ) -> anyhow::Result<T> {
-    let command = format!("quipu group create {group} --topic TOPIC --from earliest");
+    let command = advice!("`quipu group create {group} --topic TOPIC --from earliest`", group);
     with_creation_hint(client, group, &command, call).await
 }
 
@@ -339,7 +343,7 @@ pub(super) async fn with_queue_hint<T>(
     queue: &str,
     call: impl Future<Output = Result<T, Error>>,
 ) -> anyhow::Result<T> {
-    with_creation_hint(client, queue, &format!("quipu queue create {queue}"), call).await
+    with_creation_hint(client, queue, &advice!("`quipu queue create {queue}`", queue), call).await
 }
 
 async fn with_creation_hint<T>(
@@ -359,7 +363,7 @@ async fn with_creation_hint<T>(
             Some(name) => format!("did you mean `{name}`? "),
             None => String::new(),
         };
-    Err(with_hint(error.into(), format!("{hint}create it with `{command}`")))
+    Err(with_hint(error.into(), format!("{hint}create it with {command}")))
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -430,7 +434,7 @@ pub(super) fn parse_server(text: &str) -> Result<String, String> {
 
 /// Exits because the arguments are invalid together.
 pub(super) fn usage_error(message: &str) -> ! {
-    Cli::command().error(ErrorKind::ArgumentConflict, message).exit()
+    Cli::command().error(ErrorKind::ArgumentConflict, printable(message)).exit()
 }
 
 /// Returns the number of edits after which a name is no longer similar to `name`.

@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow};
 use quipu_engine::storage::fs::Fs as _;
 use quipu_engine::storage::fs::os::{OsFs, read_whole, replace};
+use quipu_protocol::advice;
 use quipu_protocol::types::input::read_text;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::connection::{SYSTEM_AUTHORITIES, parse_server, read_token};
-use super::output::{Format, Output, Table};
+use super::output::{Format, Output, Table, tell};
 use super::{ExitStatus, completions};
 
 #[derive(Debug, clap::Args)]
@@ -201,7 +202,7 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
             let cluster = Cluster { servers: servers.clone(), ca, token };
             contexts.contexts.insert(name.clone(), cluster);
             contexts.save()?;
-            let text = format!("added {name}; select it with `quipu context use {name}`");
+            let text = advice!("added {name}; select it with `quipu context use {name}`", name);
             output.result(&json!({ "added": name }), &text)?;
         }
         Subcommand::Use { name } => {
@@ -212,7 +213,7 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
             let is_set =
                 |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
             if let Some(variable) = ["QUIPU_SERVER", "QUIPU_CONTEXT"].into_iter().find(is_set) {
-                eprintln!("{variable} is set and takes precedence: run `unset {variable}`");
+                tell(format!("{variable} is set and takes precedence: run `unset {variable}`"));
             }
         }
         Subcommand::Remove { name } => {

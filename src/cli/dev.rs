@@ -22,7 +22,7 @@ use quipu_protocol::proto::v1::RestoreRequest;
 use quipu_protocol::types::NodeId;
 use serde::Serialize;
 
-use super::output::{Format, Output, count, note_debug_build};
+use super::output::{Format, Output, count, note_debug_build, tell};
 use super::ports::ReservedPort;
 use super::{ExitStatus, backup};
 
@@ -203,7 +203,7 @@ async fn serve(
                 RestoreRequest { url, is_drill: true, ..RestoreRequest::default() },
             )
             .await?;
-            eprintln!("restored {}", backup::summary(&restored));
+            tell(format!("restored {}", backup::summary(&restored)));
         }
         anyhow::Ok(servers)
     };
@@ -327,7 +327,7 @@ fn print_welcome(ready: &Ready<'_>, is_temporary: bool, output: &mut Output) -> 
     let data = ready.data_dir.display();
     let end = if is_temporary { "stops the cluster and deletes its data" } else { "stops it" };
     let servers = ready.servers.join(",");
-    output.line(&format!(
+    output.lines(&format!(
         "Quipu is ready: {nodes}, for development only.\n\n  \
          clients   {servers}\n  console   {}\n  metrics   {}\n  data      {data}\n\n\
          Try in another terminal:\n  \

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::ensure;
 use quipu_client::Client;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     BindRequest, Binding, CreateExchangeRequest, DeleteExchangeRequest, Exchange, ExchangeType,
     Header, LogRecord, PublishRequest, UnbindRequest,
@@ -281,8 +282,11 @@ async fn unbind(client: &Client, binding: Binding, output: &mut Output) -> anyho
     let is_removed = client.call(UnbindRequest { binding: Some(binding.clone()) }).await?.changed;
     ensure!(
         is_removed,
-        "there is no binding with exactly this key and these headers: see `quipu exchange describe \
-         {source}`"
+        advice!(
+            "there is no binding with exactly this key and these headers: see `quipu exchange \
+             describe {source}`",
+            source
+        )
     );
     let text = format!("unbound {} from exchange {source}", destination(&binding));
     output.result(&ApiMessage::of(&binding), &text)
@@ -303,8 +307,11 @@ impl Publish {
         let queues: u32 = client.call(request).await?.queue_counts.iter().sum();
         ensure!(
             queues > 0,
-            "no binding matches the record, so it is stored nowhere: see `quipu exchange describe \
-             {name}`"
+            advice!(
+                "no binding matches the record, so it is stored nowhere: see `quipu exchange \
+                 describe {name}`",
+                name
+            )
         );
         let text = format!("stored the record in {}", count(queues.into(), "queue"));
         output.result(&json!({"exchange": name, "queues": queues}), &text)

@@ -6,7 +6,7 @@ use quipu_protocol::tls;
 use serde::Serialize;
 
 use super::ExitStatus;
-use super::output::{Format, Output};
+use super::output::{Format, Output, tell};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
@@ -58,9 +58,9 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
     for (file, is_new) in files {
         output.line(&format!("{} {at}/{file}", if is_new { "created" } else { "kept" }))?;
     }
-    eprintln!(
+    tell(format!(
         "next: copy {at} to all nodes and set tls.dir there; clients need ca.crt and a token, see \
          `quipu user --help`"
-    );
+    ));
     Ok(ExitStatus::Good)
 }

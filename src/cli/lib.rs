@@ -12,7 +12,10 @@
 //! | 4 | the cluster is unavailable, or the outcome is unknown |
 //! | 5 | the state of the cluster does not allow the change |
 
-use std::io::{self, Write as _};
+// These macros neither escape their text nor survive a closed pipe. `output` does both.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+use std::io;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
@@ -22,6 +25,7 @@ use quipu_engine::storage::Error;
 use quipu_node::config as server_config;
 use quipu_node::server::ServeError;
 use quipu_protocol::types::secret;
+use quipu_protocol::types::text::printable;
 
 mod api_message;
 mod arguments;
@@ -64,7 +68,7 @@ mod transaction;
 mod user;
 
 use self::connection::{Diagnosis, Hint};
-use self::output::{Format, Output, Printing};
+use self::output::{Format, Output, Printing, tell_lines};
 
 const EXIT_FAILED: u8 = 1;
 const EXIT_USAGE: u8 = 2;
@@ -177,7 +181,7 @@ pub fn main() -> ExitCode {
         // The reader of a pipe has closed it, as `head` does.
         Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            let _ = writeln!(io::stderr(), "{}", report(&error));
+            tell_lines(&report(&error));
             ExitCode::from(exit_code(&error))
         }
     }
@@ -284,8 +288,12 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 
 /// Returns the lines that report an error: the error, its causes and a hint.
 fn report(error: &anyhow::Error) -> String {
-    let advice = advice(error).map_or(String::new(), |advice| format!("\nhint: {advice}"));
-    secret::hide(&format!("error: {}{advice}", message(error)))
+    let message = secret::hide(&message(error));
+    // An error of this machine can have several lines. That of a server can repeat a client's text.
+    let message =
+        if remote_error(error).is_some() { printable(&message) } else { (&message).into() };
+    let hint = |advice| format!("\nhint: {}", printable(&secret::hide(advice)));
+    format!("error: {message}{}", advice(error).map_or_default(hint))
 }
 
 /// Returns the error and its causes, except causes that its text contains already.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use quipu_client::Client;
 use quipu_engine::storage::fs::os::read_whole;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     AlterLinkRequest, CreateLinkRequest, DescribeLinkResponse, Link, MirrorState,
     MirroredPartition, OriginAccess,
@@ -222,10 +223,11 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             let topics = if *detach { "; its topics are writable now" } else { "" };
             output.line(&format!("deleted {name}{topics}"))?;
             let Some(error) = &deleted.origin_error else { return Ok(()) };
-            output.line(&format!(
-                "{}; the other cluster still keeps records for this one; to end that, run there: \
-                 quipu group delete {}",
-                error.message, deleted.group
+            output.line(&advice!(
+                "{error}; the other cluster still keeps records for this one; to end that, run \
+                 `quipu group delete {group}` there",
+                error = error.message,
+                group = deleted.group
             ))
         }
     }
@@ -378,7 +380,8 @@ fn print_status(
         table.print(output, 0)?;
     }
     for (topic, remedy) in remedies {
-        output.line(&format!("\n{topic}: {remedy}"))?;
+        output.line("")?;
+        output.line(&format!("{topic}: {remedy}"))?;
     }
     print_existing(&status.existing_topics, output)?;
     if !status.third_party_topics.is_empty() {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::api_message::ApiMessage;
 use super::confirmation::Confirmation;
-use super::output::{Format, Output, Table, count, or_dash};
+use super::output::{Format, Output, Table, count, or_dash, tell};
 
 const DRAIN_POLL: Duration = Duration::from_millis(200);
 /// Time without a transferred leadership after which a drained node keeps the others.
@@ -108,7 +108,7 @@ async fn drain(client: &Client, id: u64) -> anyhow::Result<Node> {
     }
     if node.leader_count > 0 {
         let left = count(node.leader_count.into(), "partition");
-        eprintln!("node {id} still leads {left}: no other node can lead them now");
+        tell(format!("node {id} still leads {left}: no other node can lead them now"));
     }
     Ok(node)
 }

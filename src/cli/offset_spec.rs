@@ -3,6 +3,8 @@
 use quipu_client::{GroupStart, OffsetSpec};
 use quipu_protocol::types::{DefaultZone, TimeError, local_time, parse_time, text};
 
+use crate::output::tell;
+
 const EXPECTED: &str = "use earliest, latest, an offset (42), now, an age (2h), a local date or \
                         time (2026-12-01 10:00) or a time with a zone (2026-12-01T10:00:00+01:00)";
 
@@ -46,7 +48,7 @@ pub(super) fn parse_group_start(text: &str) -> Result<GroupStart, String> {
 
 /// Prints how a command has understood a time, before it changes anything.
 pub(super) fn announce_time(time_ms: i64) {
-    eprintln!("the time is {} (in UTC, {})", local_time(time_ms), text::time(time_ms));
+    tell(format!("the time is {} (in UTC, {})", local_time(time_ms), text::time(time_ms)));
 }
 
 /// The option that allows start times in the future.

@@ -2,6 +2,7 @@
 //! of this program.
 
 use clap::Parser as _;
+use quipu_protocol::types::shell::quote;
 
 use super::Cli;
 
@@ -137,7 +138,8 @@ fn translate(args: &[String]) -> Option<String> {
     let line: Vec<&str> = command.into_iter().chain(action).chain(name).chain(rest).collect();
     let is_valid = Cli::try_parse_from([&["quipu"][..], &line].concat()).is_ok();
     let is_new = line != args.iter().map(String::as_str).collect::<Vec<_>>();
-    (is_valid && is_new).then(|| format!("quipu {}", line.join(" ")))
+    let quoted: Vec<_> = line.into_iter().map(quote).collect();
+    (is_valid && is_new).then(|| format!("quipu {}", quoted.join(" ")))
 }
 
 /// Returns the name in this program of a word that is a name in either program.
@@ -183,6 +185,7 @@ mod tests {
             ("stream add orders", "topic create orders"),
             ("stream info orders", "topic describe orders"),
             ("sub orders", "consume orders"),
+            ("group --describe --group a;b", "group describe 'a;b'"),
             ("consume orders --offset 5", "consume orders --from 5"),
             ("queue alter jobs --max-retries 3", "queue alter jobs --max-attempts 3"),
         ] {

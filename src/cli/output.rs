@@ -1,11 +1,16 @@
-//! Output of commands: tables, JSON and colors.
+//! Everything that commands write: lines, tables, JSON, records and messages.
+//!
+//! Clients choose the names, keys, ids and error texts in this output, and must not control the
+//! terminal with them. So each function here escapes what it writes, and no other module writes to
+//! standard output or standard error. Only records in a pipe or a file stay as they are.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 
 use anyhow::Context as _;
 use quipu_protocol::batch::split_schema_id;
 pub(super) use quipu_protocol::types::text::{bytes, count, duration, time};
+use quipu_protocol::types::text::{printable, printable_json};
 use serde::Serialize;
 
 /// Width of a terminal that every table fits.
@@ -82,16 +87,19 @@ impl Output {
         Self { format, out: BufWriter::new(io::stdout().lock()), is_terminal, has_colors }
     }
 
-    /// Writes the value of a record. Only a terminal gets it without its schema id: a program may
-    /// store it again.
-    pub(super) fn value(&mut self, value: Option<&[u8]>) -> anyhow::Result<()> {
+    /// Returns the part of a record's value to write. Only a terminal gets it without its schema
+    /// id: a program may store it again.
+    pub(super) fn value<'a>(&self, value: Option<&'a [u8]>) -> &'a [u8] {
         let value = value.unwrap_or_default();
-        self.bytes(if self.is_terminal { split_schema_id(value).1 } else { value })
+        if self.is_terminal { split_schema_id(value).1 } else { value }
     }
 
     /// Writes text in a color if standard output shows colors, in lines that fit a terminal.
     pub(super) fn colored_paragraph(&mut self, color: Color, text: &str) -> anyhow::Result<()> {
-        wrap(text, WIDTH).iter().try_for_each(|line| self.line(&self.paint(color, line)))
+        for line in wrap(&printable(text), WIDTH) {
+            self.verbatim(&format!("{}\n", self.paint(color, &line)))?;
+        }
+        Ok(())
     }
 
     /// Writes a paragraph after a colored label. All lines are aligned and fit a terminal.
@@ -100,9 +108,10 @@ impl Output {
         (color, label): (Color, &str),
         text: &str,
     ) -> anyhow::Result<()> {
-        let lines = wrap(text, WIDTH - LABEL_WIDTH);
+        let lines = wrap(&printable(text), WIDTH - LABEL_WIDTH);
         let label = self.paint(color, &format!("{label:LABEL_WIDTH$}"));
-        self.line(&format!("{label}{}", lines[0]))?;
+        self.verbatim(&label)?;
+        self.line(&lines[0])?;
         lines[1..].iter().try_for_each(|line| self.line(&format!("{:LABEL_WIDTH$}{line}", "")))
     }
 
@@ -114,34 +123,62 @@ impl Output {
         }
     }
 
-    /// Writes one line of text.
+    /// Writes one line of text. A line break in it is escaped, like all control characters.
     pub(super) fn line(&mut self, line: &str) -> anyhow::Result<()> {
-        Ok(writeln!(self.out, "{line}")?)
+        Ok(writeln!(self.out, "{}", printable(line))?)
     }
 
-    /// Writes bytes as they are.
+    /// Writes each line of a text.
+    pub(super) fn lines(&mut self, text: &str) -> anyhow::Result<()> {
+        text.split('\n').try_for_each(|line| self.line(line))
+    }
+
+    /// Writes cells as one line, with tabs between them.
+    pub(super) fn row(&mut self, cells: &[&[u8]]) -> anyhow::Result<()> {
+        let cells: Vec<_> = cells.iter().map(|cell| printable_bytes(cell)).collect();
+        Ok(writeln!(self.out, "{}", cells.join("\t"))?)
+    }
+
+    /// Writes data. A pipe or a file gets it byte for byte. On a terminal, the only control
+    /// characters that take effect are line breaks and tabs.
     pub(super) fn bytes(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        Ok(self.out.write_all(bytes)?)
+        if !self.is_terminal {
+            return Ok(self.out.write_all(bytes)?);
+        }
+        for part in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\t')) {
+            let (text, end) = match part {
+                [text @ .., b'\n'] => (text, "\n"),
+                [text @ .., b'\t'] => (text, "\t"),
+                text => (text, ""),
+            };
+            write!(self.out, "{}{end}", printable_bytes(text))?;
+        }
+        Ok(())
+    }
+
+    /// Writes text of the program or of its user, which may control the terminal.
+    pub(super) fn verbatim(&mut self, text: &str) -> anyhow::Result<()> {
+        Ok(self.out.write_all(text.as_bytes())?)
     }
 
     /// Writes one JSON object on a line of its own.
     pub(super) fn json_line(&mut self, value: &impl Serialize) -> anyhow::Result<()> {
         let line = serde_json::to_string(value).context("a path is not UTF-8: use -o table")?;
-        self.line(&line)
+        Ok(writeln!(self.out, "{}", printable_json(&line))?)
     }
 
     /// Writes one JSON document.
     pub(super) fn json(&mut self, value: &impl Serialize) -> anyhow::Result<()> {
         let text =
             serde_json::to_string_pretty(value).context("a path is not UTF-8: use -o table")?;
-        self.line(&text)
+        Ok(writeln!(self.out, "{}", printable_json(&text))?)
     }
 
-    /// Writes the result of a change: JSON, or a sentence.
+    /// Writes the result of a change: JSON, or lines of text.
     pub(super) fn result(&mut self, value: &impl Serialize, text: &str) -> anyhow::Result<()> {
         match self.format {
             Format::Json => self.json(value),
-            Format::Table => self.line(text),
+            Format::Table => self.lines(text),
         }
     }
 
@@ -153,8 +190,7 @@ impl Output {
 /// Rows below headings. Numbers are aligned to the right.
 ///
 /// * If a row is wider than a terminal, the text of the last column is wrapped.
-/// * Control characters are escaped. Cells can have text of clients, which must not control the
-///   terminal.
+/// * Control characters are escaped before the columns are measured.
 #[derive(Debug)]
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
@@ -167,7 +203,7 @@ impl Table {
 
     pub(super) fn push(&mut self, row: Vec<String>) {
         assert_eq!(row.len(), self.rows[0].len(), "every row has a cell for each heading");
-        self.rows.push(row.into_iter().map(|cell| escape_controls(&cell)).collect());
+        self.rows.push(row.into_iter().map(|cell| printable(&cell).into_owned()).collect());
     }
 
     /// Writes the table. Each line begins with `indent` spaces.
@@ -215,11 +251,32 @@ impl Table {
     }
 }
 
-/// Breaks text into lines of at most `width` characters, between words. A longer word has a line of
-/// its own.
+/// Writes one line to standard error.
+pub(super) fn tell(line: impl Display) {
+    relay(&format!("{}\n", printable(&line.to_string())));
+}
+
+/// Writes each line of a text to standard error.
+pub(super) fn tell_lines(text: &str) {
+    text.lines().for_each(tell);
+}
+
+/// Writes a question to standard error, and leaves the cursor behind it.
+pub(super) fn prompt(question: &str) {
+    relay(&printable(question));
+}
+
+/// Writes text to standard error as it is, such as that of a command that the user has given.
+pub(super) fn relay(text: &str) {
+    // `eprint!` would panic at a closed pipe, and the command would leave its work half done.
+    let _ = io::stderr().write_all(text.as_bytes());
+}
+
+/// Breaks text into lines of at most `width` characters, between words. A longer word or command
+/// has a line of its own.
 fn wrap(text: &str, width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
-    for word in text.split(' ') {
+    for word in words(text) {
         let line = lines.last_mut().expect("there is a line from the beginning");
         let is_full = line.chars().count() + 1 + word.chars().count() > width;
         if line.is_empty() {
@@ -234,12 +291,36 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
     lines
 }
 
-fn escape_controls(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_control() { escaped.extend(c.escape_default()) } else { escaped.push(c) }
+/// Splits text at its spaces, except for those in a command, which must stay on one line to be
+/// pasted. A command stands between backquotes, or begins with `quipu` and ends its clause.
+fn words(text: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    let mut rest = Some(text);
+    while let Some(text) = rest {
+        let word = text.split(' ').next().unwrap_or_default();
+        let command_end = match word.rfind('`') {
+            Some(start) if start == 0 || word.ends_with("`quipu") => {
+                let end = text[start + 1..].find('`').map(|length| start + 1 + length);
+                // A stray backquote in a name is not closed by the next command.
+                end.filter(|end| !text[*end..].starts_with("`quipu "))
+            }
+            None if word == "quipu" => {
+                text.split(';').next().filter(|it| !it.contains('`')).map(str::len)
+            }
+            _ => None,
+        };
+        let from = command_end.unwrap_or(0);
+        let end = text[from..].find(' ').map(|length| from + length);
+        words.push(&text[..end.unwrap_or(text.len())]);
+        rest = end.map(|end| &text[end + 1..]);
     }
-    escaped
+    words
+}
+
+/// Like [`printable`], with escapes like `\xff` for the bytes that are not UTF-8.
+fn printable_bytes(bytes: &[u8]) -> String {
+    let chunks = bytes.utf8_chunks();
+    chunks.map(|it| format!("{}{}", printable(it.valid()), it.invalid().escape_ascii())).collect()
 }
 
 /// Formats a value that may be missing.
@@ -256,9 +337,7 @@ pub(super) fn or_dash(text: impl Into<String>) -> String {
 /// Tells the user of a debug build how to get a fast one, so that nobody judges the speed by it.
 pub(super) fn note_debug_build() {
     if cfg!(debug_assertions) {
-        eprintln!(
-            "note: unoptimized build; `cargo build --release` puts a fast one in target/release"
-        );
+        tell("note: unoptimized build; `cargo build --release` puts a fast one in target/release");
     }
 }
 
@@ -291,5 +370,12 @@ mod tests {
         assert_eq!(wrap("one two three", 7), ["one two", "three"]);
         assert_eq!(wrap("unbreakable a", 4), ["unbreakable", "a"]);
         assert_eq!(wrap("", 4), [""]);
+    }
+
+    #[test]
+    fn a_command_is_never_wrapped() {
+        assert_eq!(wrap("see (`quipu a 'b  c'`); d", 4), ["see", "(`quipu a 'b  c'`);", "d"]);
+        assert_eq!(wrap("`a b `quipu c d` e", 1), ["`a", "b", "`quipu c d`", "e"]);
+        assert_eq!(wrap("a: quipu b c; d: quipu e", 1), ["a:", "quipu b c;", "d:", "quipu e"]);
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use quipu_client::{Client, ErrorReason, GroupStart};
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     AlterGroupRequest, CreateGroupRequest, Group, GroupMode, MaxLength, OwnTopic,
 };
@@ -253,7 +254,7 @@ impl Create {
         let created = client.create_group(request).await;
         match created.as_ref().map_err(quipu_client::Error::reason) {
             Err(ErrorReason::GroupExists) => {
-                bail!("{name} exists already: see `quipu queue describe {name}`")
+                bail!(advice!("{name} exists already: see `quipu queue describe {name}`", name))
             }
             Err(ErrorReason::TopicExists) => bail!(
                 "the topic {name} exists already; add `--from earliest` to deliver its records, or \

@@ -91,7 +91,7 @@ fn fault(printed: &Printed) -> Option<String> {
     };
     let words = words.into_iter().take_while(|word| !is_operator(word));
     // These stand for further arguments.
-    let words = words.filter(|word| !matches!(&word[..], "…" | "..." | "{flag}{object}"));
+    let words = words.filter(|word| !matches!(&word[..], "…" | "..."));
     let error = Cli::try_parse_from(words).err()?;
     let is_valid = match error.kind() {
         ErrorKind::DisplayHelp

@@ -20,7 +20,7 @@ use super::api_message::ApiMessage;
 use super::completions;
 use super::confirmation::{Confirmation, Declined};
 use super::connection::with_topic_hint;
-use super::output::{Format, Output, Table, bytes, count, optional, or_dash};
+use super::output::{Format, Output, Table, bytes, count, optional, or_dash, tell};
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]
@@ -206,7 +206,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::Import(args) => transfer::import(args, client, output).await,
         Subcommand::Delete { name, confirmation } => {
             if let Some(unsaved) = loss::of_unsaved(client, name).await? {
-                eprintln!("{unsaved}");
+                tell(unsaved);
 
                 anyhow::ensure!(confirmation.is_given("delete it")?, Declined);
             } else {
@@ -222,7 +222,7 @@ impl Create {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
         if self.replicas == Some(2) {
-            eprintln!("{TWO_REPLICAS}");
+            tell(TWO_REPLICAS);
         }
         let request = CreateTopicRequest {
             name: name.clone(),
@@ -238,11 +238,11 @@ impl Create {
             created => created?,
         };
         if created.first_offset > 0 {
-            eprintln!(
+            tell(format!(
                 "the offsets of {name} begin at {}, because a group has read a deleted topic of \
                  this name",
                 created.first_offset
-            );
+            ));
         }
         let topic = created.topic.unwrap_or_default();
         let mut text = if self.dry_run {
@@ -265,7 +265,7 @@ impl Create {
         let topic = client.describe_topic(&self.name).await?;
         let partitions = topic.partitions.len();
         if self.partitions.is_some_and(|requested| requested as usize != partitions) {
-            eprintln!("warning: topic {} exists with {partitions} partitions", self.name);
+            tell(format!("warning: topic {} exists with {partitions} partitions", self.name));
         }
         output.result(&ApiMessage::of(&topic), &format!("topic {} exists already", self.name))
     }
@@ -277,11 +277,11 @@ impl Alter {
         let config = keep::settings(&self.keep, &self.config);
         if self.endangers_unfinished_records(client).await? {
             // The user may not know that --keep replaces the rule.
-            eprintln!(
+            tell(format!(
                 "{name} keeps records until they are consumed. With this --keep, it will also \
                  delete records that its groups have not read, and with a size limit those that \
                  its queues have not finished. To prevent that, add `--keep until-consumed`."
-            );
+            ));
             anyhow::ensure!(self.confirmation.is_given("change the topic")?, Declined);
         } else {
             let loss = async || loss::of_retention(client, name, &config, reset).await;
@@ -294,17 +294,17 @@ impl Alter {
             topic = with_topic_hint(client, name, call).await?;
             changes.push(format!("keeps records {}", keep::describe(&topic.config)));
             if !topic.link.is_empty() {
-                eprintln!(
+                tell(format!(
                     "warning: {name} is a mirror, so it also deletes every record that its origin \
                      deletes, regardless of its own retention"
-                );
+                ));
             }
         }
         if let Some(partitions) = self.partitions {
             let added =
                 with_topic_hint(client, name, client.add_partitions(name, partitions)).await;
             if added.is_err() && !changes.is_empty() {
-                eprintln!("changed the settings of {name}, but not its partitions");
+                tell(format!("changed the settings of {name}, but not its partitions"));
             }
             topic = added?;
             changes.push(format!("has {}", count(partitions.into(), "partition")));

@@ -2,6 +2,7 @@
 
 use quipu_client::Client;
 use quipu_protocol::proto::v1::{AbortTransactionRequest, TopicPartitions, Transaction};
+use quipu_protocol::types::text::printable;
 
 use super::api_message::ApiMessage;
 use super::output::{Format, Output, Table, or_dash};
@@ -45,7 +46,7 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::List => print(&client.list_transactions().await?, output),
         Subcommand::Abort { id } => {
             client.call(AbortTransactionRequest { id: id.clone() }).await?;
-            output.result(&serde_json::json!({ "id": id }), &format!("aborted {id}"))
+            output.result(&serde_json::json!({ "id": id }), &format!("aborted {}", printable(id)))
         }
     }
 }

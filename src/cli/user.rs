@@ -17,7 +17,7 @@ use serde_json::json;
 use super::api_message::ApiMessage;
 use super::arguments::item;
 use super::confirmation::Confirmation;
-use super::output::{Format, Output, Table, count, time};
+use super::output::{Format, Output, Table, count, tell, time};
 use super::{completions, connection};
 
 #[derive(Debug, clap::Args)]
@@ -289,7 +289,10 @@ impl Created {
             return output.line(&format!("added token {token_id} of {}", self.token.user()));
         }
         output.line(self.token.reveal())?;
-        eprintln!("created token {token_id} of {}; it cannot be shown again", self.token.user());
+        tell(format!(
+            "created token {token_id} of {}; it cannot be shown again",
+            self.token.user()
+        ));
         Ok(())
     }
 }
@@ -441,7 +444,7 @@ async fn alter(
 fn report_routes(action: RouteAction, routes: &[String]) {
     let verb = if action == RouteAction::Unbind { "removed" } else { "kept" };
     for route in routes {
-        eprintln!("{verb}: {route}");
+        tell(format!("{verb}: {route}"));
     }
 }
 

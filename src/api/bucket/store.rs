@@ -10,6 +10,7 @@
 //! * An unreachable bucket is never reported as a missing object or an offset out of range, which
 //!   would reset consumers and turn jobs into dead letters.
 
+use std::borrow::Cow;
 use std::fs::Permissions;
 use std::future::{poll_fn, ready};
 use std::ops::Range;
@@ -32,7 +33,10 @@ use object_store::{
     ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload,
     RetryConfig, UpdateVersion,
 };
+use quick_xml::escape::unescape;
+use quick_xml::events::Event;
 use quipu_engine::partition::archive::{Names, ObjectName};
+use quipu_protocol::advice;
 use quipu_protocol::types::input::unquoted;
 use quipu_protocol::types::{Id, secret};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -461,8 +465,10 @@ impl Store {
             let restrict = |_| async { restrict.await.map_err(failure) };
             self.request(SILENCE_MAX, restrict).await.map_err(|error| {
                 let cause = cause_of(&error);
-                BucketError::Unavailable(format!(
-                    "cannot hide {shown} from other users: {cause}; run `chmod o= {shown}`"
+                BucketError::Unavailable(advice!(
+                    "cannot hide {shown} from other users: {cause}; run `chmod o= {shown}`",
+                    shown,
+                    cause
                 ))
             })?;
         }
@@ -572,12 +578,17 @@ fn cause_of(error: &object_store::Error) -> String {
         std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let cause = secret::hide(&causes.last().expect("the error itself is the first").to_string());
     // S3 sends its error as XML, with an id of the request.
-    if let Some((_, rest)) = cause.split_once("<Message>")
-        && let Some((message, _)) = rest.split_once("</Message>")
-    {
-        return message.to_owned();
+    let mut xml = quick_xml::Reader::from_str(&cause);
+    loop {
+        match xml.read_event() {
+            Ok(Event::Start(tag)) if tag.name().as_ref() == "Message" => {
+                let Ok(text) = xml.read_text(tag.name()) else { return cause };
+                return unescape(&text).map_or_else(|_| cause.clone(), Cow::into_owned);
+            }
+            Ok(Event::Eof) | Err(_) => return cause,
+            Ok(_) => {}
+        }
     }
-    cause
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The errors of the modules above this one, which [`Error`](super::Error) wraps.
 
 use quipu_protocol::proto::access::Permission;
+use quipu_protocol::types::shell;
 
 /// An error about a user.
 #[derive(Debug, thiserror::Error)]
@@ -42,21 +43,19 @@ fn explain_denial(user: &str, permission: Permission, name: &str) -> String {
         Permission::Monitor => ("monitor", "the cluster", "--monitor"),
         Permission::Admin | Permission::Unspecified => ("administer", "the cluster", "--admin"),
     };
-    // People copy this command into a shell, and clients choose the name.
+    // Clients choose the name, and a permission cannot have every name.
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"._-*".contains(&byte);
-    let object = match (permission, name) {
-        (Permission::Admin | Permission::Monitor | Permission::Unspecified, _) => String::new(),
-        (_, name) if name.is_empty() || !name.bytes().all(is_name) => " NAME".to_owned(),
-        (_, name) if name.contains('*') => format!(" '{name}'"),
-        (_, name) => format!(" {name}"),
+    let (object_name, argument) = match permission {
+        Permission::Admin | Permission::Monitor | Permission::Unspecified => (what.to_owned(), ""),
+        // Some calls need any topic with the permission.
+        _ if name.is_empty() => (format!("any {what}"), " NAME"),
+        _ if !name.bytes().all(is_name) => (format!("{what} NAME"), " NAME"),
+        _ => (format!("{what} {name}"), " {name}"),
     };
-    // Some calls need any topic with the permission.
-    let object_name = if name.is_empty() && !object.is_empty() {
-        format!("any {what}")
-    } else {
-        format!("{what}{object}")
+    let command = |flag| {
+        let template = ["`", "quipu user grant {user} ", flag, argument, "`"].concat();
+        shell::fill(&template, &[("user", &user), ("name", &name)])
     };
-    let command = |flag| format!("`quipu user grant {user} {flag}{object}`");
     let remedy = match permission {
         Permission::Describe => {
             format!("{} for a producer, or {} for a consumer", command(flag), command("--read"))

@@ -12,6 +12,7 @@ mod status;
 use quipu_engine::cluster::{PlacementError, Rejection as MetadataRejection};
 use quipu_engine::partition::{FetchError, Rejection, RequestError};
 use quipu_engine::storage;
+use quipu_protocol::advice;
 use quipu_protocol::batch;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{ErrorDetail, ErrorReason as Reason, ProduceResponse};
@@ -250,10 +251,11 @@ pub enum Error {
         max: u64,
     },
     /// The topic counts for a user who has used up its stored bytes. Nothing was changed.
-    #[error(
+    #[error("{}", advice!(
         "the topics of {user} have used up its quota for stored bytes on this node; delete \
-         records, or raise the quota with `quipu user quota {user} --stored-bytes SIZE`"
-    )]
+         records, or raise the quota with `quipu user quota {user} --stored-bytes SIZE`",
+        user
+    ))]
     TopicFull {
         /// The name of the user.
         user: String,

@@ -15,6 +15,7 @@ use quipu_engine::group::{
     TOPICS_MAX, UNLIMITED_FAILURES, Webhook, subscription,
 };
 use quipu_engine::partition::{Command, FAILURES_MAX, FenceGeneration, NO_START};
+use quipu_protocol::advice;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1 as api;
 use tokio::time::Instant;
@@ -481,11 +482,11 @@ pub async fn delete_call(
 ) -> Result<api::DeleteGroupResponse, Error> {
     let (_, group) = find_group(context, &request.group).await?;
     if group.settings().is_share_group && !request.force {
-        return Err(Error::Precondition(format!(
-            "queue {0} is a Kafka share group, whose running consumers would fail and lose \
+        return Err(Error::Precondition(advice!(
+            "queue {name} is a Kafka share group, whose running consumers would fail and lose \
              their position; stop the consumers, then run `kafka-share-groups.sh --delete` or \
-             `quipu queue delete {0} --force`",
-            group.name
+             `quipu queue delete {name} --force`",
+            name = group.name
         )));
     }
     delete(context, request, call).await

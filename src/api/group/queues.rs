@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quipu_engine::cluster::command::{CommandKind, CreateQueue, CreateTopic, TopicConfig};
 use quipu_engine::cluster::{Rejection, State, placement};
 use quipu_engine::group::{CreateGroup, DeleteGroup, Group, Member, StoredGroup};
+use quipu_protocol::advice;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::v1::{DeleteGroupRequest, OwnTopic, ResetOffsetsRequest};
 use quipu_protocol::types::now_ms;
@@ -168,11 +169,11 @@ pub(crate) async fn delete(
         with_topics = true;
         let readers = state.other_readers(queue, &topic.name);
         if !readers.is_empty() && !with_shared_topics {
-            return Err(Error::Precondition(format!(
-                "queue {0} is in use: its topic would be deleted with it, but is also read by {1}; \
-                 delete these groups first, or run `quipu queue delete {0} --yes`",
-                queue.name,
-                readers.join(", ")
+            return Err(Error::Precondition(advice!(
+                "queue {name} is in use: its topic would be deleted with it, but is also read by \
+                 {readers}; delete these groups first, or run `quipu queue delete {name} --yes`",
+                name = queue.name,
+                readers = readers.join(", ")
             )));
         }
     }

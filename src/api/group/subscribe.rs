@@ -12,6 +12,7 @@ use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::is_pattern;
 use quipu_engine::group::{Group, LogEnds, Mode, SetSubscription, StartOffset, Subscription};
 use quipu_engine::partition::{Command, ResetOffsets};
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::LogId;
 use tokio::time::Instant;
@@ -157,10 +158,11 @@ async fn try_add_topic(
     subscription_to_change(&group, topic)?;
     if group.has_filter() {
         // The member would expect the filter to apply to the new topic, too.
-        return Err(Error::Precondition(format!(
-            "the group has a filter, so add the topic with `quipu group subscribe {} --topic \
+        return Err(Error::Precondition(advice!(
+            "the group has a filter, so add the topic with `quipu group subscribe {name} --topic \
              {topic} --from earliest --filter CONDITION`",
-            group.name
+            topic,
+            name = group.name
         )));
     }
     let start = join.start.clone().unwrap_or_else(|| OffsetSpec::Earliest.into());

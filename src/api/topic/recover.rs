@@ -9,6 +9,7 @@ use quipu_engine::cluster::command::{Id, Topic};
 use quipu_engine::cluster::placement;
 use quipu_engine::raft::{BOOTSTRAP_INDEX, LostTailVote, ReplicaView, Role, recorded_lost_tail};
 use quipu_engine::storage;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{self as api, ErrorReason};
 use quipu_protocol::skips;
 use quipu_protocol::types::{LogId, NodeId, ReplicaId};
@@ -200,10 +201,12 @@ fn newest(
         )));
     }
     if !is_whole(newest) {
-        return Err(Error::Precondition(format!(
-            "the newest replica of {topic}/{partition}, on node {0}, lacks records; select a node, \
-             for example with `quipu recover {topic} --partition {partition} --node {0}`",
-            newest.node_id
+        return Err(Error::Precondition(advice!(
+            "the newest replica of {topic}/{partition}, on node {node}, lacks records; select a \
+             node, for example with `quipu recover {topic} --partition {partition} --node {node}`",
+            topic,
+            partition,
+            node = newest.node_id
         )));
     }
     Ok(newest.node_id)
@@ -243,10 +246,12 @@ fn check_has_no_backup(state: &State, topic: Id) -> Result<(), Error> {
             && topic.accepts_records()
     };
     let Some(Topic { name, .. }) = state.topic(topic).filter(is_backed_up) else { return Ok(()) };
-    Err(Error::Precondition(format!(
+    Err(Error::Precondition(advice!(
         "the bucket has the records of {name}: run `quipu topic delete {name}`, and then `quipu \
          backup restore --topics {name} --partial`; to give them up instead, first set \
-         {REMOTE_STORAGE}=false for the topic"
+         {REMOTE_STORAGE}=false for the topic",
+        name,
+        REMOTE_STORAGE
     )))
 }
 

@@ -9,6 +9,7 @@ use quipu_protocol::proto::v1::{CommitOffsetsRequest, CreateGroupRequest, Offset
 
 use super::report::{Latencies, Report};
 use crate::connection;
+use crate::output::tell;
 
 /// Records of a partition, so that committed offsets can increase.
 const RECORDS: u64 = 1000;
@@ -74,7 +75,7 @@ pub(super) async fn run(
     let committed = commit_all(plan, remote, topic, &groups).await;
     for group in &groups {
         if let Err(error) = client.delete_group(group, true).await {
-            eprintln!("warning: group {group} was not deleted: {error}");
+            tell(format!("warning: group {group} was not deleted: {error}"));
         }
     }
     committed

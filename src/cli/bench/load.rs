@@ -12,6 +12,7 @@ use super::Plan;
 use super::noise::random_bytes;
 use super::report::{Latencies, Report};
 use crate::connection;
+use crate::output::tell;
 
 /// The results of all producers.
 #[derive(Debug)]
@@ -87,7 +88,7 @@ impl Load {
             all.error = all.error.or(sent.error);
         }
         if let Some(error) = &all.error {
-            eprintln!("warning: {} records failed, the first one: {error}", all.failed);
+            tell(format!("warning: {} records failed, the first one: {error}", all.failed));
         }
         Ok(all)
     }

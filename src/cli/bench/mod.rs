@@ -6,7 +6,7 @@ use quipu_client::{Client, ProducerConfig};
 use quipu_protocol::proto::v1::CreateTopicRequest;
 use quipu_protocol::types::{parse_duration, parse_size};
 
-use super::output::Output;
+use super::output::{Output, tell};
 use super::produce::Sending;
 use super::{ExitStatus, connection, progress};
 
@@ -121,7 +121,7 @@ pub(super) fn run(
     };
     let report = remote.run(async |client| {
         let topic = Topic::prepare(&args.command, &client).await?;
-        eprintln!("{name} on {} for {seconds} s", topic.name);
+        tell(format!("{name} on {} for {seconds} s", topic.name));
         let progress = progress::seconds(seconds);
         let measured = tokio::select! {
             measured = measure(&args.command, remote, &client, &topic.name) => measured,
@@ -199,7 +199,7 @@ impl Topic {
         if self.is_temporary
             && let Err(error) = client.delete_topic(&self.name).await
         {
-            eprintln!("warning: topic {} was not deleted: {error}", self.name);
+            tell(format!("warning: topic {} was not deleted: {error}", self.name));
         }
     }
 }

@@ -15,6 +15,7 @@ use super::Plan;
 use super::load::Load;
 use super::report::{Latencies, Report};
 use crate::connection;
+use crate::output::tell;
 
 /// Time limit for stored records that have not arrived.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +50,7 @@ pub(super) async fn read_all_as_member(client: &Client, topic: &str) -> anyhow::
     client.create_group(group).await?;
     let read = read_as_member(client, topic, &name).await;
     if let Err(error) = client.delete_group(&name, true).await {
-        eprintln!("warning: group {name} was not deleted: {error}");
+        tell(format!("warning: group {name} was not deleted: {error}"));
     }
     read
 }

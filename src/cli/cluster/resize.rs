@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::rebalance;
 use crate::confirmation::Confirmation;
-use crate::output::{Output, count};
+use crate::output::{Output, count, tell};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -129,7 +129,7 @@ impl Progress {
     /// Prints a state unless it is known, and waits until the next check.
     async fn wait(&mut self, state: String) {
         if state != self.0 {
-            eprintln!("{state}");
+            tell(&state);
             self.0 = state;
         }
         sleep(POLL_INTERVAL).await;

@@ -12,6 +12,7 @@ use quipu_client::{
     Record, TopicPartition,
 };
 use quipu_engine::telemetry::is_hangup_ignored;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{ErrorReason, Group, GroupMode, GroupPartition};
 use quipu_protocol::types::parse_duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -121,15 +122,18 @@ async fn check_topics(client: &Client, named: Named<'_>) -> anyhow::Result<Group
     let call = client.describe_group(named.group);
     let group = with_group_hint(client, named.group, call).await?;
     if group.webhook.is_some() {
-        bail!(
-            "queue {0} has a webhook, which would miss the records that this command finishes; \
-             read the topic without --group, or remove the webhook with `quipu queue alter {0} \
+        bail!(advice!(
+            "queue {name} has a webhook, which would miss the records that this command finishes; \
+             read the topic without --group, or remove the webhook with `quipu queue alter {name} \
              --webhook ''`",
-            named.group
-        );
+            name = named.group
+        ));
     }
     if group.paused == Some(true) {
-        tell(format!("{0} is paused: `quipu queue alter {0} --resume` continues", named.group));
+        tell(advice!(
+            "{name} is paused: `quipu queue alter {name} --resume` continues",
+            name = named.group
+        ));
     }
     for topic in named.topics {
         let is_read = group.topics.contains(topic)

@@ -1,13 +1,13 @@
 //! `quipu consume`: prints records.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use quipu_client::Position;
 use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
+use quipu_protocol::advice;
 use quipu_protocol::filter::Match;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{self as api, PartitionOffset};
@@ -17,7 +17,7 @@ use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_hint, with_topic_hint};
 use super::group::is_queue;
 use super::offset_spec::{Consent, parse_start, parse_start_or};
-use super::output::{Format, Output, Printing};
+use super::output::{Format, Output, Printing, tell};
 use super::record_json::line;
 use super::{ExitStatus, completions, progress};
 
@@ -186,6 +186,8 @@ Output, -o:
   a text with % is a template:
             %t topic  %p partition  %o offset  %k key  %v value  %h headers
             %T append time (RFC 3339)  %% a percent sign  \\n \\t \\\\ as in C
+A table, and a terminal, show control characters as escapes like \\u{1b}. With raw or a template, a
+pipe or a file gets keys and values byte for byte.
 
 Examples:
   quipu consume orders --until-end
@@ -252,9 +254,10 @@ async fn consume(
     let started = match consumer.start().await {
         Ok(started) => started.collect::<Vec<_>>(),
         Err(error @ Error::OffsetOutOfRange(_)) if args.partitions.is_empty() => {
-            let hint = format!(
+            let hint = advice!(
                 "each partition has its own offsets, which `quipu topic describe {topic}` shows; \
-                 name one with --partition, or use a time"
+                 name one with --partition, or use a time",
+                topic
             );
             return Err(with_hint(error.into(), hint));
         }
@@ -265,7 +268,10 @@ async fn consume(
         tell("waiting for new records; --from earliest also reads the existing ones");
         // The queue is only a hint, so an error does not matter.
         if client.describe_group(topic).await.is_ok_and(|found| is_queue(found.mode())) {
-            tell(format!("this finishes no job; to work on the queue, use `--queue {topic}`"));
+            tell(advice!(
+                "this finishes no job; to work on the queue, use `--queue {topic}`",
+                topic
+            ));
         }
     }
     let progress = progress(ends.as_ref(), &started);
@@ -360,9 +366,10 @@ impl Args {
     /// Exits if an option conflicts with the group.
     fn check_group(&self, group: &str) {
         if self.from.is_some() {
-            usage_error(&format!(
+            usage_error(&advice!(
                 "--from cannot be used with --group, which continues at its committed offsets. \
-                 Change them with `quipu group reset {group} --from OFFSET`"
+                 Change them with `quipu group reset {group} --from OFFSET`",
+                group
             ));
         }
     }
@@ -403,12 +410,6 @@ fn announce(topic: &str, started: &[(u32, u64)]) {
         starts.push(format!("and {} more partitions", started.len() - PARTITIONS_MAX));
     }
     tell(format!("reading {topic}, partition {}", starts.join(", ")));
-}
-
-/// Writes a line to standard error. `eprintln!` would panic if that is a closed pipe, and the
-/// command would neither return its records nor leave its group.
-fn tell(line: impl Display) {
-    let _ = writeln!(io::stderr(), "{line}");
 }
 
 pub(super) fn announce_gap(gap: &Gap) {
@@ -522,28 +523,39 @@ impl Reader {
 enum Printer {
     Raw,
     Json,
+    Table { has_topics: bool },
     Template(Template),
 }
 
 impl Printer {
     fn new(printing: &Printing, has_topics: bool) -> anyhow::Result<Self> {
-        let template = match printing {
-            Printing::Raw => return Ok(Self::Raw),
-            Printing::Format(Format::Json) => return Ok(Self::Json),
-            Printing::Format(Format::Table) if has_topics => "%t\\t%p\\t%o\\t%k\\t%v\\n",
-            Printing::Format(Format::Table) => "%p\\t%o\\t%k\\t%v\\n",
-            Printing::Template(template) => template,
-        };
-        Ok(Self::Template(template.parse().map_err(anyhow::Error::msg)?))
+        Ok(match printing {
+            Printing::Raw => Self::Raw,
+            Printing::Format(Format::Json) => Self::Json,
+            Printing::Format(Format::Table) => Self::Table { has_topics },
+            Printing::Template(text) => Self::Template(text.parse().map_err(anyhow::Error::msg)?),
+        })
     }
 
     fn print(&self, record: &Record, output: &mut Output) -> anyhow::Result<()> {
         match self {
             Self::Raw => {
-                output.value(record.value.as_deref())?;
+                output.bytes(output.value(record.value.as_deref()))?;
                 output.bytes(b"\n")
             }
             Self::Json => output.json_line(&line(record)),
+            Self::Table { has_topics } => {
+                let partition = record.partition.to_string();
+                let offset = record.offset.to_string();
+                let cells = [
+                    record.topic.as_bytes(),
+                    partition.as_bytes(),
+                    offset.as_bytes(),
+                    record.key.as_deref().unwrap_or_default(),
+                    output.value(record.value.as_deref()),
+                ];
+                output.row(if *has_topics { &cells } else { &cells[1..] })
+            }
             Self::Template(template) => template.print(record, output),
         }
     }

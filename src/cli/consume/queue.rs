@@ -11,6 +11,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::future::{FutureExt as _, join_all};
 use quipu_client::{Client, Error, Failure, Job, JobOutcome, OutcomeFuture, Worker, WorkerConfig};
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::Group;
 use quipu_protocol::types::parse_duration;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -23,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use super::destination::{Destination, Kind, broken_pipe};
 use super::{Args, END_CHECK_INTERVAL, Printer, tell};
 use crate::connection::usage_error;
-use crate::output::Output;
+use crate::output::{Output, relay};
 
 /// Exit status of a command that rejects its record, `EX_DATAERR` of sysexits.h.
 const EXIT_REJECTED: i32 = 65;
@@ -156,11 +157,12 @@ fn check_consent(args: &Args, queue: &Group, destination: &Destination) {
         return;
     }
     let topics: BTreeSet<_> = queue.partitions.iter().map(|at| at.topic.as_str()).collect();
-    usage_error(&format!(
-        "printing the records of queue {} would remove them from it. To only look, use `quipu \
-         consume {} --until-end`. To finish them, add --exec COMMAND, --max-records N or --ack",
-        queue.name,
-        topics.first().unwrap_or(&"TOPIC")
+    usage_error(&advice!(
+        "printing the records of queue {name} would remove them from it. To only look, use `quipu \
+         consume {topic} --until-end`. To finish them, add --exec COMMAND, --max-records N or \
+         --ack",
+        name = queue.name,
+        topic = topics.first().unwrap_or(&"TOPIC")
     ));
 }
 
@@ -423,7 +425,7 @@ async fn print_lines(from: ChildStderr, last: &mut String) {
     let mut lines = BufReader::new(from).split(b'\n');
     while let Ok(Some(line)) = lines.next_segment().await {
         let line = String::from_utf8_lossy(&line);
-        tell(&line);
+        relay(&format!("{line}\n"));
         if !line.trim().is_empty() {
             line.trim().clone_into(last);
         }

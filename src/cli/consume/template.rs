@@ -46,14 +46,12 @@ impl Template {
     pub(super) fn print(&self, record: &Record, output: &mut Output) -> anyhow::Result<()> {
         for part in &self.parts {
             match part {
-                Part::Text(text) => output.bytes(text.as_bytes())?,
+                Part::Text(text) => output.verbatim(text)?,
                 Part::Topic => output.bytes(record.topic.as_bytes())?,
                 Part::Partition => output.bytes(record.partition.to_string().as_bytes())?,
                 Part::Offset => output.bytes(record.offset.to_string().as_bytes())?,
                 Part::Key => output.bytes(record.key.as_deref().unwrap_or_default())?,
-                Part::Value => {
-                    output.value(record.value.as_deref())?;
-                }
+                Part::Value => output.bytes(output.value(record.value.as_deref()))?,
                 Part::AppendTime => output.bytes(time(record.append_time_ms).as_bytes())?,
                 Part::Headers => print_headers(record, output)?,
             }

@@ -20,7 +20,7 @@ use super::history::{Findings, Ledger, number_of};
 use super::nodes::Nodes;
 use super::senders::Senders;
 use super::{TOPIC, announce, create_topic, produce_all};
-use crate::output::{Format, Output};
+use crate::output::{Format, Output, tell};
 use crate::standby::{list_diverged, resend_diverged};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -152,7 +152,7 @@ impl Drop for Reader {
 
 pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Result<Summary> {
     let root = tempfile::Builder::new().prefix("quipu-demo-").tempdir()?;
-    eprintln!("quipu demo: two clusters in {}", root.path().display());
+    tell(format!("quipu demo: two clusters in {}", root.path().display()));
     let mut east = Cluster::prepare(root.path(), "east")?;
     let mut west = Cluster::prepare(root.path(), "west")?;
     east.start_beside(&west)?;

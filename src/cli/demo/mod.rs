@@ -25,7 +25,7 @@ use self::history::Ledger;
 use self::nodes::Nodes;
 use self::senders::{Senders, send};
 use super::ExitStatus;
-use super::output::{self, Format, Output};
+use super::output::{self, Format, Output, tell};
 
 /// Kills a leader of a temporary cluster and verifies all records
 #[derive(Debug, clap::Args)]
@@ -187,12 +187,12 @@ fn sample_lines(n: u64) -> String {
 
 /// Prints a step on standard error.
 fn announce(text: &str) {
-    eprintln!("  {text}");
+    tell(format!("  {text}"));
 }
 
 async fn demonstrate(args: &Args, lines: &[Bytes]) -> anyhow::Result<Summary> {
     let root = tempfile::Builder::new().prefix("quipu-demo-").tempdir()?;
-    eprintln!("quipu demo: three nodes in {}", root.path().display());
+    tell(format!("quipu demo: three nodes in {}", root.path().display()));
     let mut nodes = Nodes::start(root.path(), "node")?;
     let client = nodes.client()?;
     nodes.wait_until_whole(&client).await?;

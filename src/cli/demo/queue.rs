@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::history::Ledger;
 use super::nodes::Nodes;
 use super::{TOPIC, announce, create_topic, produce_all};
-use crate::output::{Format, Output, count};
+use crate::output::{Format, Output, count, tell};
 
 const GROUP: &str = "billing";
 const ORDERS: usize = 2_000;
@@ -111,7 +111,7 @@ async fn charge_orders(worker: Worker, work: Shared) -> anyhow::Result<()> {
 pub(super) async fn demonstrate(partitions: u32, lines: &[Bytes]) -> anyhow::Result<Summary> {
     let started = Instant::now();
     let root = tempfile::Builder::new().prefix("quipu-demo-").tempdir()?;
-    eprintln!("quipu demo: three nodes in {}", root.path().display());
+    tell(format!("quipu demo: three nodes in {}", root.path().display()));
     let mut nodes = Nodes::start(root.path(), "node")?;
     let client = nodes.client()?;
     nodes.wait_until_whole(&client).await?;

@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::ExitStatus;
 use crate::api_message::ApiMessage;
 use crate::exchange::binding_table;
-use crate::output::{Format, Output, Table, count, duration, optional, or_dash};
+use crate::output::{Format, Output, Table, count, duration, optional, or_dash, tell};
 
 #[derive(Serialize)]
 struct Described {
@@ -361,7 +361,7 @@ pub(super) fn resets(
     table.print(output, 0)?;
     resets.iter().for_each(|reset| warn(&reset.topic, reset.partition, reset.error.as_ref()));
     if dry_run {
-        eprintln!("dry run: no offset was changed");
+        tell("dry run: no offset was changed");
     }
     Ok(status)
 }
@@ -372,7 +372,7 @@ fn exit_status(has_errors: bool) -> ExitStatus {
 
 fn warn(topic: &str, partition: u32, error: Option<&ErrorDetail>) {
     if let Some(error) = error {
-        eprintln!("warning: {topic}/{partition}: {}", error.message);
+        tell(format!("warning: {topic}/{partition}: {}", error.message));
     }
 }
 

@@ -9,6 +9,7 @@ use crate::connection::{usage_error, with_group_hint, with_topic_hint};
 use crate::group::print;
 use crate::offset_spec::{Consent, parse_group_start};
 use crate::output::Output;
+use crate::output::tell;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Subscribe {
@@ -63,9 +64,9 @@ impl Subscribe {
                 "{topic} is not a topic of {name}; to add it, use `--from earliest` or `--from \
                  latest`"
             )),
-            (true, Some(_)) if !present.ending => eprintln!(
+            (true, Some(_)) if !present.ending => tell(format!(
                 "{name} reads {topic} already, and keeps its offsets; `reset` changes them"
-            ),
+            )),
             _ => {}
         }
         if let Some(filter) = &self.filter

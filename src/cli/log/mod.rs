@@ -1,6 +1,5 @@
 //! `quipu log`: offline tools. They also work on corrupt directories and beside a running server.
 
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,7 +9,7 @@ use quipu_protocol::types::LogId;
 use serde::Serialize;
 
 use super::ExitStatus;
-use super::output::{Format, Output, count};
+use super::output::{Format, Output, count, tell};
 
 mod dump;
 mod stats;
@@ -126,25 +125,23 @@ fn print_findings(report: &Report, output: &mut Output) -> anyhow::Result<()> {
 
 /// Prints the remedies on standard error, and with JSON also the findings.
 fn print_advice(report: &Report, format: Format) {
-    let mut text = String::new();
     if format == Format::Json {
         let damage = report.damage.iter().map(damage_line);
         let failures = report.failures.iter().map(|failure| finding_line("FAILED ", failure));
-        text.extend(damage.chain(failures).map(|line| line + "\n"));
+        damage.chain(failures).for_each(tell);
     }
     if !report.damage.is_empty() {
         let places = count(report.damage.len() as u64, "corrupt position");
-        text += &format!(
+        tell(format!(
             "{places}. Keep the files and start the server: it serves all other entries and \
              repairs these from another replica. Without a replica, restore a backup. Check the \
-             disk with smartctl and dmesg.\n"
-        );
+             disk with smartctl and dmesg."
+        ));
     }
     if !report.failures.is_empty() {
         let places = count(report.failures.len() as u64, "position");
-        text += &format!("{places} could not be inspected.\n");
+        tell(format!("{places} could not be inspected."));
     }
-    let _ = io::stderr().write_all(text.as_bytes());
 }
 
 fn describe_scope(scope: Scope) -> &'static str {

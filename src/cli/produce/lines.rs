@@ -12,7 +12,7 @@ use quipu_protocol::batch::Limits;
 use quipu_protocol::types::input::NotText;
 
 use super::InputFormat;
-use crate::output::count;
+use crate::output::{count, tell};
 
 const READ_BYTES: usize = 256 << 10;
 /// In JSON, the escape of a control character has six bytes.
@@ -46,7 +46,7 @@ impl Lines {
             }
         };
         if file.is_terminal() {
-            eprintln!("each line becomes a record; end with Ctrl-D");
+            tell("each line becomes a record; end with Ctrl-D");
         }
         let mut bytes_max = Limits::LARGEST.record_bytes_max as usize;
         if format == InputFormat::Json {
@@ -96,7 +96,7 @@ impl Lines {
         let has_line = self.advance()?;
         if !has_line && self.blank > 0 && self.format == InputFormat::Text {
             let lines = count(self.blank, "blank line");
-            eprintln!("skipped {lines}; with --input raw, such a line is a record");
+            tell(format!("skipped {lines}; with --input raw, such a line is a record"));
         }
         Ok(has_line)
     }

@@ -11,7 +11,7 @@ use quipu_protocol::batch::key::partition_of;
 use quipu_protocol::batch::{Limits, Record};
 
 use super::lines::{Lines, split};
-use crate::output::count;
+use crate::output::{count, tell};
 use crate::record_json::InputLine;
 
 const MISPLACED_KEY: &str = "\
@@ -126,7 +126,7 @@ impl<'a> Sender<'a> {
         // A line that was not stored comes before a line that could not be sent.
         let done = stored.and(read);
         if done.is_err() {
-            eprintln!("stored before the error: {}", count(self.stored.records, "record"));
+            tell(format!("stored before the error: {}", count(self.stored.records, "record")));
             self.report_later_lines().await;
         }
         done.map(|()| self.stored)
@@ -188,7 +188,7 @@ impl<'a> Sender<'a> {
             lines.push(if first == last { first.to_string() } else { format!("{first}-{last}") });
         }
         let records = count(records, "record");
-        eprintln!("stored after the error: {records} (lines {})", lines.join(", "));
+        tell(format!("stored after the error: {records} (lines {})", lines.join(", ")));
     }
 
     async fn send_lines(&mut self, mut lines: Lines) -> anyhow::Result<()> {
@@ -251,7 +251,7 @@ impl<'a> Sender<'a> {
             && partition != partition_of(key, partitions)
             && !self.has_misplaced_key.replace(true)
         {
-            self.progress.suspend(|| eprintln!("{MISPLACED_KEY}"));
+            self.progress.suspend(|| tell(MISPLACED_KEY));
         }
         match partition {
             None => Ok(self.producer.send(record).await?),

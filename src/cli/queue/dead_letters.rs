@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quipu_client::{Client, Error};
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     DropRecordsRequest, FailedRecord, FailedRecordFilter, ListFailedRecordsRequest,
     RedriveRecordsRequest, RedriveRecordsResponse,
@@ -209,9 +210,9 @@ fn print_change(
     let mut text = if dry_run {
         format!("dry run: {selected} selected")
     } else if records + gone + expired == 0 {
-        format!(
-            "no record was selected: see `quipu queue dead-letters {} --retrying`",
-            filter.queue
+        advice!(
+            "no record was selected: see `quipu queue dead-letters {queue} --retrying`",
+            queue = filter.queue
         )
     } else {
         format!("{verb} {selected}")
@@ -220,11 +221,11 @@ fn print_change(
         text += &format!("; {} gone, deleted by retention", count(gone, "record"));
     }
     if expired > 0 {
-        text += &format!(
-            "; {} expired and not redriven: use `quipu queue drop`; or, unless the records have \
-             their own time to live, raise it with `quipu queue alter {} --ttl DURATION`",
-            count(expired, "record"),
-            filter.queue
+        text += &advice!(
+            "; {records} expired and not redriven: use `quipu queue drop`; or, unless the records \
+             have their own time to live, raise it with `quipu queue alter {queue} --ttl DURATION`",
+            records = count(expired, "record"),
+            queue = filter.queue
         );
     }
     let mut changed = json!({"queue": filter.queue, "dry_run": dry_run, "records": records});

@@ -4,6 +4,7 @@ use quipu_api::topic_settings::{canonical_name, plain};
 use quipu_client::{Client, Error, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted, keeps_all};
 use quipu_engine::group::subscription;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{ErrorReason, MirrorState, MirroredPartition, Partition};
 use quipu_protocol::skips;
 use quipu_protocol::types::{Unit, now_ms};
@@ -68,9 +69,10 @@ pub(super) async fn of_unsaved(client: &Client, name: &str) -> anyhow::Result<Op
     if !mirrors.iter().any(is_unsaved) {
         return Ok(None);
     }
-    Ok(Some(format!(
+    Ok(Some(advice!(
         "{name} has records that the other cluster lacks. They will be lost, unless you have \
-         saved them with `quipu topic export {name} FILE`."
+         saved them with `quipu topic export {name} FILE`.",
+        name
     )))
 }
 

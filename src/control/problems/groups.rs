@@ -3,6 +3,7 @@
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::group::{GROUPS_MAX, Group, Groups, KAFKA_TOPICS_MAX, Member, Mode};
+use quipu_protocol::advice;
 use quipu_protocol::proto::internal::{MissedRecords, Stall};
 use quipu_protocol::proto::v1::Finding;
 use quipu_protocol::types::LogId;
@@ -92,11 +93,11 @@ fn stalled(group: &Group, member: &Member, partition: &str, since_ms: i64) -> Fi
         group.name,
         time(since_ms)
     );
-    let remedy = format!(
+    let remedy = advice!(
         "see its log: it may hang, or fail at one record; after a restart, other members \
-         continue. To skip the record, see `quipu group reset --help`; `quipu group describe {}` \
-         shows the offset",
-        group.name
+         continue. To skip the record, see `quipu group reset --help`; `quipu group describe \
+         {name}` shows the offset",
+        name = group.name
     );
     Finding::problem(partition, what, remedy)
 }

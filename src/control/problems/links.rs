@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     ClusterStatus, DescribeLinkResponse, DescribeStandbyResponse, Finding, GroupOffset, Link,
     MirrorState, MirroredPartition,
@@ -61,9 +62,10 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(error) = &status.origin_error {
         let what = format!("{}; {}", error.message, missing(status));
-        let remedy = format!(
+        let remedy = advice!(
             "copying continues when the other cluster answers; if it is gone for good, `quipu link \
-             delete {name} --detach` makes the mirror topics writable"
+             delete {name} --detach` makes the mirror topics writable",
+            name
         );
         findings.push(Finding::problem(&about, what, remedy));
     } else if link.paused {
@@ -71,10 +73,10 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
         findings.push(Finding::note(
             &about,
             what,
-            format!("`quipu link alter {name} --resume` continues"),
+            advice!("`quipu link alter {name} --resume` continues", name),
         ));
     } else if lag_ms(status) > LAG_MS_MAX {
-        let remedy = format!("see `quipu link status {name} --partitions`");
+        let remedy = advice!("see `quipu link status {name} --partitions`", name);
         findings.push(Finding::problem(&about, missing(status), remedy));
     }
     findings.extend(missed(&about, status));
@@ -93,12 +95,12 @@ fn of_link(status: &DescribeLinkResponse) -> Vec<Finding> {
         let message = partition.error.as_ref().map(|error| error.message.as_str());
         let what = format!("{} is not copied: {}", partition.topic, message.unwrap_or("unknown"));
         let remedy = match state {
-            MirrorState::OriginDeleted => format!(
+            MirrorState::OriginDeleted => advice!(
                 "its records are only here: if you need them, save them with `quipu topic export \
                  {topic} FILE`; then run `quipu topic delete {topic}`",
                 topic = partition.topic
             ),
-            _ => format!("see `quipu link status {name} --partitions`"),
+            _ => advice!("see `quipu link status {name} --partitions`", name),
         };
         findings.push(Finding::problem(&about, what, remedy));
     }
@@ -164,18 +166,21 @@ fn not_mirrored(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<
                 format!(
                     "topic {topic} was created again or restored there; only the old one is here"
                 ),
-                format!(
+                advice!(
                     "if nobody needs the old records, mirror the new topic with `quipu topic \
-                     delete {mirror}`"
+                     delete {mirror}`",
+                    mirror
                 ),
             )
         } else {
             Finding::problem(
                 about,
                 format!("topic {topic} is not copied: this cluster has its own topic {mirror}"),
-                format!(
+                advice!(
                     "accept this with `quipu link alter {name} --exclude {topic}`, or mirror it \
-                     under another name: see `quipu link create --help`"
+                     under another name: see `quipu link create --help`",
+                    name,
+                    topic
                 ),
             )
         });
@@ -191,8 +196,9 @@ fn not_mirrored(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<
     }
     if !status.other_topics.is_empty() {
         let what = format!("does not copy these topics: {}", status.other_topics.join(", "));
-        let topics = quoted(&link.topics, &status.other_topics);
-        let remedy = format!("to copy them, run `quipu link alter {name} --topics {topics}`");
+        let topics = [&link.topics[..], &status.other_topics].concat().join(",");
+        let remedy =
+            advice!("to copy them, run `quipu link alter {name} --topics {topics}`", name, topics);
         findings.push(Finding::note(about, what, remedy));
     }
     findings
@@ -200,11 +206,6 @@ fn not_mirrored(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<
 
 fn mirror_name(link: &Link, topic: &str) -> String {
     if link.rename.is_empty() { topic.to_owned() } else { link.rename.replace('*', topic) }
-}
-
-/// Returns topics and patterns as one argument for a shell.
-fn quoted(known: &[String], new: &[String]) -> String {
-    format!("'{}'", [known, new].concat().join(","))
 }
 
 /// Returns a finding if a cluster that copies topics of this one holds back the deletion of old
@@ -226,9 +227,10 @@ pub(super) fn of_other_cluster(group: &str, offsets: &[GroupOffset]) -> Option<F
         topics.join(", "),
         duration(lag_ms)
     );
-    let remedy = format!(
+    let remedy = advice!(
         "see `quipu link status` there; if its link was deleted, or that cluster is gone for good, \
-         run `quipu group delete {group}`"
+         run `quipu group delete {group}`",
+        group
     );
     Some(Finding::problem(&format!("group {group}"), what, remedy))
 }

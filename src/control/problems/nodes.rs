@@ -2,6 +2,7 @@
 
 use quipu_api::tasks::LASTING;
 use quipu_api::topic::MISSING_TOPIC_REMEDY;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     DescribeNodeResponse, ErrorReason, Finding, OffsetRange, QuarantinedLog, RefusedCall,
     StoppedReplica, TaskFailure, UncompactedPartition,
@@ -124,9 +125,11 @@ fn of_quarantine(about: &str, logs: &[QuarantinedLog]) -> Vec<Finding> {
             "only quarantine/{name} on {about} has its former records {start} to {}",
             end - 1
         );
-        let remedy = format!(
+        let remedy = advice!(
             "in the data directory of {about}, print the log with `quipu log dump \
-             quarantine/{name} --records`, and send again what you need; then delete the log"
+             quarantine/{name} --records`, and send again what you need; then delete the log",
+            about,
+            name
         );
         Finding::note(&format!("{topic}/{partition}"), what, remedy)
     };
@@ -206,8 +209,9 @@ fn of_limits(about: &str, described: &DescribeNodeResponse) -> Vec<Finding> {
     for user in &described.full_users {
         let what =
             "its topics refuse records, because they have used up the quota for stored bytes";
-        let remedy = format!(
-            "delete records, or raise the quota with `quipu user quota {user} --stored-bytes SIZE`"
+        let remedy = advice!(
+            "delete records, or raise the quota with `quipu user quota {user} --stored-bytes SIZE`",
+            user
         );
         findings.push(Finding::problem(&format!("user {user}"), what, remedy));
     }

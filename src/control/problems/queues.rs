@@ -7,6 +7,7 @@ use quipu_api::exchange::publish::inbox_of;
 use quipu_api::group::admin::dead_end_of;
 use quipu_engine::cluster::State;
 use quipu_engine::group::Group;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{Finding, GroupOffset};
 use quipu_protocol::skips;
 use quipu_protocol::types::text::count;
@@ -51,9 +52,10 @@ pub(super) fn of_dead_letters(queue: &str, letters: u64) -> Option<Finding> {
         return None;
     }
     let what = format!("has {}", count(letters, "dead letter"));
-    let remedy = format!(
+    let remedy = advice!(
         "see `quipu queue dead-letters {queue}`; then `quipu queue redrive {queue}`, or `quipu \
-         queue drop {queue}`"
+         queue drop {queue}`",
+        queue
     );
     Some(Finding::note(&format!("group {queue}"), what, remedy))
 }
@@ -67,9 +69,10 @@ pub(super) fn of_overdue(queue: &str, partitions: u64) -> Option<Finding> {
         "holds unfinished records past the age limit of their topic, in {}",
         count(partitions, "partition")
     );
-    let remedy = format!(
+    let remedy = advice!(
         "run its workers, or give up the records with `quipu queue purge {queue}` and `quipu queue \
-         drop {queue}`; `quipu queue alter {queue} --ttl 7d` sets a limit"
+         drop {queue}`; `quipu queue alter {queue} --ttl 7d` sets a limit",
+        queue
     );
     Some(Finding::problem(&format!("group {queue}"), what, remedy))
 }
@@ -146,23 +149,26 @@ fn finding(
     let (kind, remedy) = match state {
         Unfinished::Dead => (
             "dead letters",
-            format!(
+            advice!(
                 "see `quipu queue dead-letters {filler}`; repair the workers, then `quipu queue \
-                 redrive {filler}`, or `quipu queue drop {filler}` for records that nobody needs"
+                 redrive {filler}`, or `quipu queue drop {filler}` for records that nobody needs",
+                filler
             ),
         ),
         Unfinished::Retrying => (
             "failed records that wait for another delivery",
-            format!(
+            advice!(
                 "repair the workers, or the service that they need: `quipu queue dead-letters \
-                 {filler} --retrying` shows the errors"
+                 {filler} --retrying` shows the errors",
+                filler
             ),
         ),
         Unfinished::Blocked => (
             "records behind others of their key",
-            format!(
+            advice!(
                 "see `quipu queue dead-letters {filler} --retrying`: the records come when the \
-                 first ones of their keys are finished"
+                 first ones of their keys are finished",
+                filler
             ),
         ),
         Unfinished::Leased => (

@@ -2,6 +2,7 @@
 
 use quipu_api::topic_settings::untrue;
 use quipu_engine::cluster::command::Topic;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::Finding;
 
 /// Returns a finding for each such setting of a topic.
@@ -13,7 +14,7 @@ pub(super) fn check(topic: &Topic) -> Vec<Finding> {
     }
     for (name, allowed) in untrue(topic) {
         let what = format!("the setting {name} has no effect; it must be {allowed}");
-        let remedy = format!("change it, or run `quipu topic alter TOPIC --reset {name}`");
+        let remedy = advice!("change it, or run `quipu topic alter TOPIC --reset {name}`", name);
         findings.push(Finding::note(&topic.name, what, remedy));
     }
     findings

@@ -2,6 +2,7 @@
 //! subscription, and queues whose records expire.
 
 use quipu_engine::group::Group;
+use quipu_protocol::advice;
 use quipu_protocol::proto::internal::GroupLag;
 use quipu_protocol::proto::v1::Finding;
 
@@ -14,10 +15,11 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
     let mut findings = Vec::new();
     if totals.open_breakers > 0 {
         let what = format!("the circuit breaker of queue {name} is open, so its records wait");
-        let remedy = format!(
+        let remedy = advice!(
             "repair the service, and delivery continues by itself; `quipu queue dead-letters \
              {name} --retrying` shows the errors; if the records themselves are bad, use `quipu \
-             queue alter {name} --breaker 0`"
+             queue alter {name} --breaker 0`",
+            name
         );
         findings.push(Finding::problem(&about, what, remedy));
     }
@@ -28,14 +30,15 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         findings.push(Finding::problem(
             &about,
             what,
-            format!("run `quipu queue alter {name} --resume`"),
+            advice!("run `quipu queue alter {name} --resume`", name),
         ));
     }
     if queue.settings().ttl_ms > 0 && lag.seconds * 1_000 > queue.settings().ttl_ms {
         let what =
             format!("queue {name} is further behind than its time to live, so records expire");
-        let remedy = format!(
-            "start more workers, or end the expiry with `quipu queue alter {name} --ttl 0`"
+        let remedy = advice!(
+            "start more workers, or end the expiry with `quipu queue alter {name} --ttl 0`",
+            name
         );
         findings.push(Finding::note(&about, what, remedy));
     }
@@ -45,9 +48,11 @@ pub(super) fn check(queue: &Group, lag: &GroupLag) -> Vec<Finding> {
         let topic = &ending.topic;
         let what =
             format!("queue {name} has unsubscribed from {topic}, and has unfinished records there");
-        let remedy = format!(
+        let remedy = advice!(
             "let workers finish the records and the dead letters, or drop them with `quipu queue \
-             unsubscribe {name} --topic {topic} --force`"
+             unsubscribe {name} --topic {topic} --force`",
+            name,
+            topic
         );
         findings.push(Finding::note(&about, what, remedy));
     }

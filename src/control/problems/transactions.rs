@@ -1,5 +1,6 @@
 //! Rules about transactions that hold up readers.
 
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{Finding, TopicPartitions, Transaction};
 use quipu_protocol::types::text::count;
 
@@ -26,11 +27,11 @@ fn finding(open: &Transaction, partition: &str) -> Finding {
         count(open.age_ms / 60_000, "minute")
     );
     let left_ms = open.timeout_ms.saturating_sub(open.age_ms);
-    let remedy = format!(
-        "no action, if the client commits rarely: the server aborts the transaction in {} at the \
-         latest; `quipu transaction abort {}` does it now",
-        count(left_ms / 60_000 + 1, "minute"),
-        open.id
+    let remedy = advice!(
+        "no action, if the client commits rarely: the server aborts the transaction in {time} at \
+         the latest; `quipu transaction abort {id}` does it now",
+        time = count(left_ms / 60_000 + 1, "minute"),
+        id = open.id
     );
     Finding::note(partition, what, remedy)
 }
@@ -38,6 +39,13 @@ fn finding(open: &Transaction, partition: &str) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_id_is_one_argument_of_the_remedy() {
+        let open = Transaction { id: "-eu 1;2".to_owned(), ..Transaction::default() };
+        let remedy = finding(&open, "orders/0").remedy;
+        assert!(remedy.contains("`quipu transaction abort -- '-eu 1;2'`"), "{remedy}");
+    }
 
     #[test]
     fn a_transaction_that_holds_up_readers_is_reported_with_its_partitions() {

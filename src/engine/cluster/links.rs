@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
+use quipu_protocol::advice;
 use quipu_protocol::types::Level;
 
 use super::command::{
@@ -247,10 +248,11 @@ impl State {
         let mirrors = self.topics().filter(|topic| self.link_of(topic) == Some(link));
         let mirrors: Vec<_> = mirrors.map(|topic| topic.id).collect();
         if !mirrors.is_empty() && *skips == 0 {
-            return Err(Rejection::Precondition(format!(
+            return Err(Rejection::Precondition(advice!(
                 "link {name} still has mirror topics; `quipu link delete {name} --detach` turns \
                  them into ordinary topics, and `quipu link alter {name} --pause` only stops \
-                 copying"
+                 copying",
+                name
             )));
         }
         let link = self.links.remove(name).expect("the link was just found");

@@ -20,6 +20,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use prost::Message as _;
+use quipu_protocol::advice;
 use quipu_protocol::proto::replicated;
 use quipu_protocol::types::{Level, LogId, NodeId, ReplicaId};
 use uuid::Uuid;
@@ -612,7 +613,8 @@ impl State {
         let node = self.nodes.get_mut(&set.node).ok_or(Rejection::UnknownNode(set.node))?;
         if node.state() == NodeState::Removing && set.state() == NodeState::Draining {
             let node = set.node;
-            let text = format!("node {node} is being removed; `quipu node resume {node}` keeps it");
+            let text =
+                advice!("node {node} is being removed; `quipu node resume {node}` keeps it", node);
             return Err(Rejection::Invalid(text));
         }
         node.state = set.state().into();

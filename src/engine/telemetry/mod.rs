@@ -6,7 +6,7 @@
 //! * [`tracing`]: the log of the process.
 //!
 //! This module depends on no other component of the server: it reads their state through closures.
-//! The names of topics and groups are labels. They contain only letters, digits, `.`, `_` and `-`.
+//! Labels and log fields can contain any text of clients, which is escaped where it is written.
 
 pub mod http;
 mod log_limit;

@@ -1,13 +1,15 @@
 //! Logging of the process: one line for each event on standard error, as text or JSON.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::io::Write as _;
+use std::borrow::Cow;
+use std::io::{self, Write};
 use std::panic::PanicHookInfo;
 use std::time::Duration;
 
 use ::tracing::Span;
 use ::tracing::subscriber::Subscriber;
 use quipu_protocol::types::TraceContext;
+use quipu_protocol::types::text::{printable, printable_json};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::layer::{Layer, SubscriberExt as _};
@@ -51,21 +53,49 @@ impl Logger {
     /// If the process has a logger already, `log.level` is invalid, or no thread can be started.
     pub fn start(log: &Log) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
         subscriber(log, || &STDERR)?.try_init()?;
-        STDERR.start(std::io::stderr())?;
+        STDERR.start(io::stderr())?;
         std::panic::set_hook(Box::new(log_panic));
         Ok(Self(()))
     }
 
-    /// Writes a line to standard error, whatever the level.
-    pub fn print(&self, line: &str) {
+    /// Writes lines to standard error, whatever the level.
+    pub fn print(&self, lines: &str) {
+        let lines: String = lines.lines().map(|line| format!("{}\n", printable(line))).collect();
         #[expect(clippy::let_underscore_must_use, reason = "there is no other place for a report")]
-        let _ = (&STDERR).write_all(format!("{line}\n").as_bytes());
+        let _ = (&STDERR).write_all(lines.as_bytes());
     }
 }
 
 impl Drop for Logger {
     fn drop(&mut self) {
         STDERR.flush(FLUSH_TIMEOUT);
+    }
+}
+
+/// A writer that keeps each event on one line, whatever text of clients its fields contain.
+struct Escaping<W> {
+    writer: W,
+    escape: fn(&str) -> Cow<'_, str>,
+}
+
+impl<'a, W: MakeWriter<'a>> MakeWriter<'a> for Escaping<W> {
+    type Writer = Escaping<W::Writer>;
+
+    fn make_writer(&'a self) -> Self::Writer {
+        Escaping { writer: self.writer.make_writer(), escape: self.escape }
+    }
+}
+
+impl<W: Write> Write for Escaping<W> {
+    /// Writes one whole event, which ends with a line break.
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let line = String::from_utf8_lossy(event.strip_suffix(b"\n").unwrap_or(event));
+        self.writer.write_all(format!("{}\n", (self.escape)(&line)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.writer.flush()
     }
 }
 
@@ -103,8 +133,12 @@ where
         targets = targets.with_target("object_store", ::tracing::Level::ERROR);
     }
     let lines: Box<dyn Layer<Registry> + Send + Sync> = match log.format {
-        LogFormat::Text => fmt::layer().with_ansi(false).with_writer(writer).boxed(),
+        LogFormat::Text => {
+            let writer = Escaping { writer, escape: printable };
+            fmt::layer().with_ansi(false).with_writer(writer).boxed()
+        }
         LogFormat::Json => {
+            let writer = Escaping { writer, escape: printable_json };
             let layer = fmt::layer().json().flatten_event(true).with_current_span(true);
             layer.with_span_list(false).with_writer(writer).boxed()
         }
@@ -123,7 +157,6 @@ pub fn request_span(method: &str, trace: &TraceContext) -> Span {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{self, Write};
     use std::sync::{Arc, Mutex};
 
     use super::*;

@@ -93,7 +93,7 @@ fn insert(template: &str, values: &Values<'_>) -> String {
 /// Characters that a terminal does not show cannot be copied from it, and a backquote would end the
 /// command in its message. These are written in the POSIX form `$'\x1b'`. No argument can contain
 /// NUL. A shell would drop it, and so give the name of something else.
-fn quote(text: &str) -> String {
+pub fn quote(text: &str) -> String {
     let text = text.replace('\0', "\u{fffd}");
     let is_spelled = |c: char| is_unprintable(c) || c == '`';
     let plain = |text| shlex::try_quote(text).expect("the text has no NUL");

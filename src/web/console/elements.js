@@ -1,7 +1,7 @@
 // Elements, and the parts that all screens share.
 
 import { HOUR_MS } from './history.js'
-import { minute, short, time as timeText } from './text.js'
+import { minute, shellCommand, short, time as timeText } from './text.js'
 
 const SVG = new Set(['svg', 'path', 'rect', 'title'])
 const HANDLERS = ['onclick', 'oninput', 'onsubmit', 'onchange']
@@ -124,9 +124,12 @@ function graph(label, values) {
   ]), end)
 }
 
-// Returns the last line of a screen: the command that shows the same.
-export const terminal = command =>
-  h('footer', {}, 'Same in a terminal', h('code', {}, command), copyButton(command))
+// Returns the last line of a screen: the command that shows the same. Names and other values
+// belong into `operands` and `options`, which are quoted.
+export function terminal(program, operands = [], options = {}) {
+  const command = shellCommand(program, operands, options)
+  return h('footer', {}, 'Same in a terminal', h('code', {}, command), copyButton(command))
+}
 
 // Returns a list of choices. An option is its value and its text.
 export const select = (attributes, options, chosen) => h('select', attributes,

@@ -62,7 +62,7 @@ export async function exchange(name) {
     h('h2', {}, 'Bindings'),
     bindingTable(outgoing, 'None, so no queue gets the records of this exchange.'),
     fromExchanges.length > 0 && [h('h2', {}, 'Gets records from'), bindingTable(fromExchanges)],
-    terminal(`quipu exchange describe ${name}`),
+    terminal('quipu exchange describe', [name]),
   ]
 }
 

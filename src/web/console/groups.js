@@ -249,6 +249,6 @@ function consumerGroup({ name, members }, offsets, filters) {
       ['Share of the highest lag', 'x'], ['Oldest', 'n'], ['Member', 'w m']],
     offsets.map(row), 'The topics have no partitions yet.'),
     filters,
-    terminal(`quipu group describe ${name}`),
+    terminal('quipu group describe', [name]),
   ]
 }

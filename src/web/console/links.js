@@ -81,6 +81,6 @@ function describe(status) {
     lacking.length > 0
       && h('div.note.bad', {}, `Selected, but not mirrored: ${lacking.join(', ')}`),
     other_topics.length > 0 && h('p.dim', {}, `Not mirrored: ${other_topics.join(', ')}`),
-    terminal(`quipu link status ${name}`),
+    terminal('quipu link status', [name]),
   ]
 }

@@ -4,7 +4,7 @@ import { call } from './calls.js'
 import { ask, button, figures, h, link, table, terminal, time } from './elements.js'
 import { lastHour } from './history.js'
 import { opens, page } from './page.js'
-import { count, quote, some, sum } from './text.js'
+import { count, some, sum } from './text.js'
 import { send } from './topic.js'
 import { describeValue, fromBase64, textOf } from './values.js'
 
@@ -47,9 +47,9 @@ export async function queue({ name, paused, topics, webhook }, offsets, filters)
 }
 
 async function deadLetters(group, total) {
-  const list = `quipu queue dead-letters ${group}`
+  const list = terminal('quipu queue dead-letters', [group])
   if (total === 0) {
-    return [h('p.dim', {}, 'None. Records come here after too many failures.'), terminal(list)]
+    return [h('p.dim', {}, 'None. Records come here after too many failures.'), list]
   }
   const { records } = await call('QueueService/ListFailedRecords',
     { filter: { group }, with_records: true, page_size: READ_MAX })
@@ -78,7 +78,7 @@ async function deadLetters(group, total) {
       h('span.grow'), button('Drop…', change('DropRecords'), 'no')),
     table([['Record', 'm'], ['Failures', 'n x'], ['Last', 'x'], ['Key', 'm x'], ['Value', 'c m']],
       failed.slice(0, SHOWN_MAX).map(row)),
-    terminal(error ? `quipu queue redrive ${group} --exact --error ${quote(error)}` : list),
+    error ? terminal('quipu queue redrive', [group], { '--exact': true, '--error': error }) : list,
   ]
 }
 

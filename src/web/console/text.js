@@ -1,4 +1,4 @@
-// Numbers, times and sizes as people read them.
+// Numbers, times, sizes and commands as people read them.
 
 // The API leaves out a number that is unknown, for example while a partition has no leader.
 export const count = number => number === undefined ? '–' : Math.round(number).toLocaleString('en')
@@ -12,8 +12,29 @@ export const sum = (items, of) => items.reduce((total, item) => total + of(item)
 export const between = (from, to, skips = []) => Math.max(0, to - from)
   - sum(skips, ({ start, end }) => Math.max(0, Math.min(end, to) - Math.max(start, from)))
 
-// Quotes a text for a shell.
-export const quote = text => `'${text.replaceAll("'", "'\\''")}'`
+// The characters that cannot be seen or copied, as in `is_unprintable` of the server.
+const UNPRINTABLE = /[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu
+
+// Returns a text as one word of a shell.
+function quote(text) {
+  if (/^[\w:./@+-]+$/.test(text)) return text
+  const hex = byte => `\\x${byte.toString(16).padStart(2, '0')}`
+  const spell = character => `'$'${[...new TextEncoder().encode(character)].map(hex).join('')}''`
+  // A shell would drop NUL, and so give the name of something else.
+  return `'${text.replaceAll('\0', '\ufffd').replaceAll("'", "'\\''").replace(UNPRINTABLE, spell)}'`
+}
+
+// Returns a command for a shell. An option without a value is left out, and one with `true` is a
+// flag. A value that begins with a dash is joined to its option, or else follows `--`.
+export function shellCommand(program, operands = [], options = {}) {
+  const hasDash = value => `${value}`.startsWith('-')
+  const option = ([name, value]) =>
+    value === true ? name : `${name}${hasDash(value) ? '=' : ' '}${quote(`${value}`)}`
+  const given = Object.entries(options).filter(([, value]) => value).map(option)
+  const words = operands.map(operand => quote(`${operand}`))
+  const rest = operands.some(hasDash) ? [...given, '--', ...words] : [...words, ...given]
+  return [program, ...rest].join(' ')
+}
 
 export function size(bytes) {
   const unit = Math.min(Math.floor(Math.log10(Math.max(bytes, 1)) / 3), 4)

@@ -12,7 +12,7 @@ import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { forget, isOffset, isPosition, read } from './reading.js'
 import { limitsOf, settings } from './settings.js'
-import { between, count, localTime, minute, quote, rate, some, sum } from './text.js'
+import { between, count, localTime, minute, rate, some, sum } from './text.js'
 import { readersOf, withCommas } from './topics.js'
 import { longTransactions } from './transactions.js'
 import { describeValue, isText, textOf } from './values.js'
@@ -174,10 +174,10 @@ function command({ topic, parameters, records }) {
   // The command refuses an offset that one of the partitions does not have.
   else if (from && isOffset(from) && !partition) from = records[0]?.append_time ?? 'latest'
   if (contains || filter) from ??= 'earliest'
-  return ['quipu consume', topic, partition && `--partition ${partition}`,
-    from ? `--from ${/^[\w:.-]+$/.test(from) ? from : quote(from)}` : '--last 50',
-    contains && `--contains ${quote(contains)}`, filter && `--filter ${quote(filter)}`, '-o json',
-  ].filter(Boolean).join(' ')
+  return terminal('quipu consume', [topic], {
+    '--partition': partition, '--from': from, '--last': !from && 50, '--contains': contains,
+    '--filter': filter, '-o': 'json',
+  })
 }
 
 function records(topic, reading) {
@@ -202,7 +202,7 @@ function records(topic, reading) {
       reading.hasMore && h('a', { href: nextPage }, 'Next page'),
       h('span.grow.dim', {}, 'The oldest record comes first.'),
       link('Newest records', 'topic', name)),
-    terminal(command(reading)),
+    command(reading),
   ]
 }
 
@@ -300,7 +300,7 @@ export async function topic(name, tab = '') {
 }
 
 function content(topic, tab) {
-  const describe = terminal(`quipu topic describe ${topic.name}`)
+  const describe = terminal('quipu topic describe', [topic.name])
   if (tab === 'partitions') return [replicas(topic.partitions), describe]
   if (tab !== 'settings') {
     return records(topic, read(topic.name, topic.partitions, address().options))

@@ -37,6 +37,6 @@ export async function trace(topic, partition, offset) {
       ['Error', 'w m x']], events.map(event => ({ cells: [
       time(event.time_ms, 3), groupLink(event.group), event.delivery > 0 && `${event.delivery}`,
       words(event.kind), event.error] }))),
-    terminal(`quipu trace ${topic} ${partition} ${offset}`),
+    terminal('quipu trace', [topic, partition, offset]),
   ]
 }

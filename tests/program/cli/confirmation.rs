@@ -13,14 +13,14 @@ use super::command::{out, quipu, text};
 
 /// Runs `quipu` on a terminal, where the user types `answer`. The output has all that the terminal
 /// shows as `stdout`.
-async fn on_terminal(fake: &FakeCluster, args: &[&str], answer: &str) -> Output {
+pub(super) async fn on_terminal(servers: &str, args: &[&str], answer: &str) -> Output {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let mut user = File::from(openpt(flags).unwrap());
     unlockpt(&user).unwrap();
     let terminal = || ioctl_tiocgptpeer(&user, flags).unwrap();
     let mut child = command(program())
         .args(args)
-        .env("QUIPU_SERVER", fake.servers())
+        .env("QUIPU_SERVER", servers)
         .stdin(terminal())
         .stdout(terminal())
         .stderr(terminal())
@@ -40,13 +40,15 @@ async fn on_terminal(fake: &FakeCluster, args: &[&str], answer: &str) -> Output 
 async fn data_is_only_destroyed_after_a_confirmation() {
     let fake = FakeCluster::start(1).await;
     let delete = ["group", "delete", GROUP, "--force"];
-    let output = on_terminal(&fake, &delete, "no\n").await;
+    let output = on_terminal(&fake.servers(), &delete, "no\n").await;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(text(&output.stdout).contains("billing will be deleted"), "{output:?}");
     assert!(text(&output.stdout).contains("nothing was changed"), "{output:?}");
     assert_eq!(fake.state().groups.deleted.len(), 0);
 
-    assert!(out(&on_terminal(&fake, &delete, "yes\n").await).contains("Type yes to continue"));
+    assert!(
+        out(&on_terminal(&fake.servers(), &delete, "yes\n").await).contains("Type yes to continue")
+    );
     assert_eq!(fake.state().groups.deleted.len(), 1);
 }
 
@@ -58,7 +60,7 @@ async fn scripts_need_yes() {
     assert!(
         !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("add --yes")
     );
-    let output = on_terminal(&fake, &[&delete[..], &["--yes"]].concat(), "").await;
+    let output = on_terminal(&fake.servers(), &[&delete[..], &["--yes"]].concat(), "").await;
     assert!(!out(&output).contains("Type yes"), "{output:?}");
     assert_eq!(fake.state().groups.deleted.len(), 1);
 }
@@ -83,7 +85,7 @@ async fn the_question_states_the_loss() {
         (&default, "Records of orders beyond the defaults of the servers will be deleted"),
         (&reset, "billing will skip 0 records, and read 40 records again"),
     ] {
-        let output = on_terminal(&fake, args, "no\n").await;
+        let output = on_terminal(&fake.servers(), args, "no\n").await;
         assert!(text(&output.stdout).contains(loss), "{output:?}");
         assert_eq!(output.status.code(), Some(1), "{output:?}");
     }
@@ -101,7 +103,7 @@ async fn deletion_in_a_topic_with_compaction_needs_a_confirmation() {
         (&["--reset", "cleanup.policy"], true),
         (&["--config", "retention.ms=1000"], false),
     ] {
-        let output = on_terminal(&fake, &[&alter[..], change].concat(), "no\n").await;
+        let output = on_terminal(&fake.servers(), &[&alter[..], change].concat(), "no\n").await;
         assert_eq!(text(&output.stdout).contains(question), asks, "{output:?}");
     }
 }

@@ -17,3 +17,4 @@ mod queues;
 mod serve;
 mod support;
 mod systemd;
+mod text;

@@ -218,6 +218,23 @@ fn crates_are_used_by_their_owners_only() {
     expect_none(&breaches);
 }
 
+/// `format!` would put a name into the command as it is, and the shell would run a part of it.
+#[test]
+fn a_printed_command_with_values_is_written_by_advice() {
+    let mut breaches = Vec::new();
+    for source in sources() {
+        let text = source.text().replace("\\\"", "");
+        for (at, _) in text.match_indices("`quipu ") {
+            let command = text[at + 1..].split(['`', '"']).next().unwrap();
+            let before_string = text[..at].rsplit_once('"').map_or("", |(before, _)| before);
+            if command.contains('{') && !before_string.trim_end().ends_with("advice!(") {
+                breaches.push(format!("src/{}: use `advice!` for `{command}`", source.path));
+            }
+        }
+    }
+    expect_none(&breaches);
+}
+
 /// Operators do not read the debug level. Clippy covers the results that are ignored altogether.
 #[test]
 fn an_error_at_the_debug_level_has_a_comment_that_says_why() {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping
 
 from ._connection import Connection
@@ -145,10 +146,12 @@ def _check_group(group: Group, topics: Iterable[str], is_queue: bool) -> None:
             "change its topics with `quipu queue subscribe` or `quipu queue unsubscribe`"
         )
     for topic in set(group.topics) - set(topics):
-        command = f"quipu group unsubscribe {group.name} --topic {topic}"
+        words = [group.name, "--topic", topic]
+        if group.name.startswith("-") or topic.startswith("-"):
+            words = [f"--topic={topic}", "--", group.name]
         log.warning(
             "group %s also has topic %s: if no member needs it, run `%s`",
             group.name,
             topic,
-            command,
+            f"quipu group unsubscribe {shlex.join(words)}",
         )

@@ -10,6 +10,7 @@ use quipu_api::gate::{Authorized, to};
 use quipu_api::tasks::join_limited;
 use quipu_api::topic_settings::LAST_MOVE_TASK;
 use quipu_engine::cluster::State;
+use quipu_protocol::advice;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::access::Permission;
 use quipu_protocol::proto::v1::{
@@ -262,9 +263,10 @@ pub(super) async fn list_tasks(
 fn check_keeps_messages(state: &State, name: &str) -> Result<(), Fault> {
     let limit = state.groups().named(name).and_then(|queue| queue.settings().max_length);
     if limit.is_some_and(|limit| !limit.rejects_new) {
-        let message = format!(
+        let message = advice!(
             "the dead letters would move to queue {name}, which drops messages above its maximum \
-             length; remove that limit first with `quipu queue alter {name} --max-length 0`"
+             length; remove that limit first with `quipu queue alter {name} --max-length 0`",
+            name
         );
         return Err(Fault::new(FaultKind::UnsupportedOperation, message));
     }

@@ -12,6 +12,7 @@ use quipu_api::gate::{Spare, to};
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_engine::cluster::command::Topic;
 use quipu_engine::group::UNLIMITED_FAILURES;
+use quipu_protocol::advice;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::reason_of;
 use quipu_protocol::proto::v1::{ErrorReason, GroupMode, LogBoundary};
@@ -424,9 +425,10 @@ async fn alter(
     match caller.call(request).await {
         Err(status) if reason_of(&status) == Some(ErrorReason::UnknownTopic) => {
             describe(caller, name).await?;
-            let message = format!(
-                "the queue {name:?} has no topic of its name, which would have its attributes: \
-                 see `quipu queue describe {name}`"
+            let message = advice!(
+                "the queue \"{name}\" has no topic of its name, which would have its attributes: \
+                 see `quipu queue describe {name}`",
+                name
             );
             Err(Fault::new(FaultKind::UnsupportedOperation, message))
         }
