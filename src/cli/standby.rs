@@ -18,7 +18,7 @@ use quipu_protocol::types::text::time;
 use super::api_message::ApiMessage;
 use super::confirmation::Confirmation;
 use super::connection::with_hint;
-use super::output::{Format, Output, count, duration};
+use super::output::{Format, Output, count, duration, tell};
 use super::{ExitStatus, progress};
 
 pub(super) use self::diverged::{list as list_diverged, resend as resend_diverged};
@@ -109,7 +109,7 @@ pub(super) async fn run(
         Subcommand::Diverged(command) => {
             diverged::run(command, client, output).await?;
             if let Some(note) = describe(client).await?.peer.as_ref().and_then(note_diverged) {
-                eprintln!("note: {note}");
+                tell(format!("note: {note}"));
             }
         }
         Subcommand::Fence(confirmation) => fence(client, *confirmation, output).await?,
@@ -194,7 +194,8 @@ async fn status(client: &Client, output: &mut Output) -> anyhow::Result<ExitStat
     }
     output.line(&summary(&pair))?;
     for obstacle in &pair.obstacles {
-        output.line(&format!("  {}\n    hint: {}", obstacle.what, obstacle.remedy))?;
+        output.line(&format!("  {}", obstacle.what))?;
+        output.line(&format!("    hint: {}", obstacle.remedy))?;
     }
     for cluster in pair.cluster.iter().chain(&pair.peer) {
         note_diverged(cluster).map_or(Ok(()), |note| output.line(&note))?;

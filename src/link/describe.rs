@@ -9,6 +9,7 @@ use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{Link, topic_of};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::partition::Handle;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{self as api, ErrorReason, MirrorState};
 use quipu_protocol::skips::SKIP_OFFSETS;
 use tokio::time::timeout;
@@ -156,13 +157,13 @@ async fn others(
 /// Returns the error of a mirror that is damaged in this cluster.
 fn damaged_here(link: &Link, topic: &str) -> api::ErrorDetail {
     let command = if is_primary(link) {
-        "quipu standby resync".to_owned()
+        "`quipu standby resync`".to_owned()
     } else {
-        format!("quipu topic delete {topic}")
+        advice!("`quipu topic delete {topic}`", topic)
     };
     let message = format!(
         "this cluster cannot read some of its copied records; other replicas repair them if they \
-         can; otherwise, run `{command}` here, and the topic is copied again"
+         can; otherwise, run {command} here, and the topic is copied again"
     );
     api::ErrorDetail {
         code: ErrorReason::DataLoss.handling().code.into(),

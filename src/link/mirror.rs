@@ -29,6 +29,7 @@ use quipu_engine::partition::{
     RequestError, decode_entry,
 };
 use quipu_engine::storage;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     self as api, ErrorDetail, ErrorReason, MirrorState, PullRequest, PullResponse, PullStart,
 };
@@ -569,10 +570,11 @@ impl Mirror {
 
     fn diverged(&self, from: u64) -> Failure {
         let topic = self.job.link.mirror_name(&self.job.topic);
-        let remedy = format!(
+        let remedy = advice!(
             "the origin has continued without records that are only here; if you need them, save \
              them with `quipu topic export {topic} FILE`; then run `quipu topic delete {topic}`; \
-             the link copies the topic again, and its groups continue after the common records"
+             the link copies the topic again, and its groups continue after the common records",
+            topic
         );
         // Records before the start of the log can have diverged, too, and live on in a queue.
         let from = if from <= self.job.handle.log_start() { 0 } else { from };

@@ -251,7 +251,7 @@ fn print_list(topics: &[DivergedTopic], output: &mut Output) -> anyhow::Result<(
 
 fn print_missing(topics: &[&DivergedTopic], output: &mut Output) -> anyhow::Result<()> {
     let sum = |of: fn(&DivergedTopic) -> u64| topics.iter().map(|topic| of(topic)).sum::<u64>();
-    output.line(&format!(
+    output.lines(&format!(
         "{} in {} never reached the primary. This cluster's groups had all processed {} of them, \
          and none had processed {}.\n",
         count(sum(|topic| topic.records), "record"),

@@ -11,6 +11,7 @@ use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Id, PairRole, Stage, Topic};
 use quipu_engine::wait;
+use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     self as api, ClusterRole, ClusterStatus, DescribeStandbyResponse, Finding, MirrorState,
     MirroredPartition, StandbyState,
@@ -165,8 +166,10 @@ pub(super) fn stop_of(context: &Context, state: &State, contact: &Contact) -> Op
     }
     if let Some(link) = state.links().next() {
         let what = "a cluster with links cannot have a standby";
-        let remedy =
-            format!("run `quipu link delete {} --detach`, or remove standby.peer", link.name);
+        let remedy = advice!(
+            "run `quipu link delete {name} --detach`, or remove standby.peer",
+            name = link.name
+        );
         return Some(Finding::problem(ABOUT, what, remedy));
     }
     let cluster = context.node().cluster().0.into();
