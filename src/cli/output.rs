@@ -374,8 +374,9 @@ mod tests {
 
     #[test]
     fn a_command_is_never_wrapped() {
-        assert_eq!(wrap("see (`quipu a 'b  c'`); d", 4), ["see", "(`quipu a 'b  c'`);", "d"]);
-        assert_eq!(wrap("`a b `quipu c d` e", 1), ["`a", "b", "`quipu c d`", "e"]);
+        let lines = wrap("see (`quipu errors 'b  c'`); d", 4);
+        assert_eq!(lines, ["see", "(`quipu errors 'b  c'`);", "d"]);
+        assert_eq!(wrap("`a b `quipu doctor` e", 1), ["`a", "b", "`quipu doctor`", "e"]);
         assert_eq!(wrap("a: quipu b c; d: quipu e", 1), ["a:", "quipu b c;", "d:", "quipu e"]);
     }
 }
