@@ -115,7 +115,8 @@ fn refused_report(name: &str, about: &str, status: &DescribeLinkResponse) -> Opt
     let mut copied = status.partitions.iter().filter(is_copied);
     let (partition, error) = copied.find_map(|it| Some((it, it.error.as_ref()?)))?;
     let what = format!("{}/{}: {}", partition.topic, partition.partition, error.message);
-    let remedy = format!("see `quipu link status {name}`, and `quipu doctor` in the other cluster");
+    let remedy =
+        advice!("see `quipu link status {name}`, and `quipu doctor` in the other cluster", name);
     status.origin_error.is_none().then(|| Finding::problem(about, what, remedy))
 }
 
@@ -188,9 +189,11 @@ fn not_mirrored(link: &Link, about: &str, status: &DescribeLinkResponse) -> Vec<
     if !status.third_party_topics.is_empty() {
         let topics = status.third_party_topics.join(",");
         let what = format!("does not copy these topics, which the other cluster mirrors: {topics}");
-        let remedy = format!(
+        let remedy = advice!(
             "create a link to the cluster in which they are written, or accept this with `quipu \
-             link alter {name} --exclude {topics}`"
+             link alter {name} --exclude {topics}`",
+            name,
+            topics
         );
         findings.push(Finding::problem(about, what, remedy));
     }
