@@ -41,7 +41,11 @@ pub async fn execute(
     let here =
         |handle: Handle, command| async move { apply_local(context, &handle, command).await };
     let there = |node, commands| apply_remote(context, node, commands, call);
-    leaders::send_to_leaders(context, Kind::Command, commands, call, here, there).await
+    let kind = match commands.first() {
+        Some((_, Command::ConfirmResults(_))) => Kind::Standby,
+        _ => Kind::Command,
+    };
+    leaders::send_to_leaders(context, kind, commands, call, here, there).await
 }
 
 /// Like [`execute`], for one command.

@@ -26,6 +26,9 @@ pub(super) enum Kind {
     Command,
     /// Only reads.
     Query,
+    /// As [`Self::Query`], or a command whose outcome does not matter. The partitions of a standby
+    /// serve it, too.
+    Standby,
 }
 
 /// Sends a request to the leader of a partition until it succeeds, fails for good, or the call is
@@ -159,6 +162,7 @@ async fn attempt<Q, A, H, T>(
     let mut remote: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
     for (n, open) in all.iter_mut().enumerate().filter(|(_, open)| open.is_open()) {
         let route = match open.kind {
+            Kind::Standby => context.route(open.log, open.hint),
             Kind::Query => context.route_for_progress(open.log, open.hint),
             Kind::Once | Kind::Command => context.route_for_groups(open.log, open.hint),
         };

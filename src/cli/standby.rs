@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use quipu_client::{Client, ClientConfig};
 use quipu_protocol::proto::v1::{
     ClusterRole, ClusterStatus, DescribeStandbyRequest, DescribeStandbyResponse,
-    DetachStandbyRequest, FailoverRequest, FailoverResponse, FencePrimaryRequest,
+    DetachStandbyRequest, FailoverRequest, FailoverResponse, FencePrimaryRequest, RepeatedWork,
     ResyncStandbyRequest, StandbyState, SwitchoverRequest,
 };
 use quipu_protocol::types::text::time;
@@ -342,7 +342,21 @@ fn missing(failover: &FailoverResponse) -> String {
     for difference in &failover.differences {
         text += &format!("\nApplications may fail here, because {}.", difference.what);
     }
-    text
+    text + &repetitions(&failover.repeated_work)
+}
+
+/// Returns a line about the work that a takeover repeats, if there is any.
+fn repetitions(work: &[RepeatedWork]) -> String {
+    if work.is_empty() {
+        return String::new();
+    }
+    let shown = |it: &RepeatedWork| {
+        format!("{} of {} in {}", count(it.records, "record"), it.topic, it.group)
+    };
+    format!(
+        "\nThe results of some transactions were not copied, so their work is repeated: {}.",
+        some_of(&work.iter().map(shown).collect::<Vec<_>>())
+    )
 }
 
 fn some_of(names: &[String]) -> String {
@@ -409,5 +423,5 @@ async fn detach(
     confirmation.request(async || Ok(pair.peer.is_some().then_some(loss))).await?;
     let done = client.call(DetachStandbyRequest {}).await?;
     let text = format!("{own} is independent. Remove the setting standby.peer from its nodes.");
-    output.result(&ApiMessage::of(&done), &text)
+    output.result(&ApiMessage::of(&done), &(text + &repetitions(&done.repeated_work)))
 }

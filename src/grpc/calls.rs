@@ -353,6 +353,8 @@ fn dispatch(call: Call) -> Answering {
         }),
         Method::AbortTransaction => unary!(call, transaction::list::abort),
         Method::GetTransactionalIds => unary!(call, transaction::list::serve),
+        Method::GetTransactionParts => unary!(call, transaction::results::serve),
+        Method::GetWriters => unary!(call, transaction::handover::send),
         Method::ListOpen => unary!(call, queue::open::serve),
         Method::FindRecords => unary!(call, queue::search::serve),
         Method::ApplyCommands => unary!(call, commands::serve),

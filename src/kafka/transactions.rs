@@ -20,7 +20,7 @@
 //! Clients stop at most codes for ever. At a few, they abort the transaction and continue, and
 //! these differ between requests.
 //!
-//! A coordinator does not know a producer after a takeover, a restore, or seven idle days. Every
+//! A coordinator does not know a producer after a failover, a restore, or seven idle days. Every
 //! request that would add to its transaction or commit it then fails, and the client must abort and
 //! ask for a new producer. It does so at UNKNOWN_PRODUCER_ID, but not in every response:
 //!

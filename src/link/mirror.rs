@@ -322,8 +322,9 @@ impl Mirror {
                 MirrorError::Damaged("entries arrived before the state that they follow".to_owned())
             })?;
             let next = entries.last().map_or(after, |last| after.at(&last.header));
-            let submitted =
-                timeout(COMMIT_TIMEOUT, self.job.handle.append_mirrored(after, entries)).await;
+            let append =
+                self.job.handle.append_mirrored(after, entries, is_primary(&self.job.link));
+            let submitted = timeout(COMMIT_TIMEOUT, append).await;
             let copied = submitted.map_err(|_| Failure::NotCommitted)??;
             in_flight.push_back(async move { copied.await.map(|()| next) });
             position = Some(next);

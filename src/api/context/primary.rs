@@ -61,7 +61,7 @@ impl Availability {
             | M::ListDiverged
             | M::ResendDiverged
             | M::WatchPeer => Self::Always,
-            M::GetDefinitions | M::Pull | M::ReportMirrors => Self::UnlessStandby,
+            M::GetDefinitions | M::GetWriters | M::Pull | M::ReportMirrors => Self::UnlessStandby,
             // A standby deletes only the topics that it has set aside: see `State::check_fence`.
             M::DeleteTopic if reads_standby => Self::Always,
             M::Consume if reads_standby => Self::Always,

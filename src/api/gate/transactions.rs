@@ -6,15 +6,16 @@ use quipu_protocol::proto::internal::{
     Coordinated, TransactionEnd, TransactionRef, TransactionalId,
 };
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::{Id, LogId};
+use quipu_protocol::types::{Id, Level, LogId};
 
-use crate::Error;
 use crate::commands::execute;
 use crate::gate::{Authorized, Caller, to};
 use crate::transaction::coordinator::{
     coordinate, coordinator_of, deliver, deliver_soon, own_call,
 };
 use crate::transaction::list::{partitions_of, unfinished};
+use crate::transaction::results;
+use crate::{Error, Freshness};
 
 /// The coordinator of a transactional id that a client may use.
 #[derive(Debug)]
@@ -106,7 +107,13 @@ impl TransactionCoordinator<'_> {
     ) -> Result<Coordinated, Error> {
         let Sender { id, user } = self.sender();
         let start = Start { id, user, known, timeout_ms, is_abort: false };
-        self.execute(Step::Start(start)).await
+        let started = self.execute(Step::Start(start)).await?;
+        let context = self.id.context();
+        if context.node().state().pair().peer.is_some() {
+            // A standby that has taken the ids a moment ago would fence the new epoch.
+            context.check_primary(&*context.state(Freshness::Linearizable).await?)?;
+        }
+        Ok(started)
     }
 
     /// Adds partitions to the open transaction. Begins one if necessary, unless it `must_be_open`.
@@ -117,7 +124,12 @@ impl TransactionCoordinator<'_> {
         must_be_open: bool,
     ) -> Result<Coordinated, Error> {
         let sender = Some(self.sender());
-        self.execute(Step::Join(Join { producer, log_ids, must_be_open, sender })).await
+        let join = Join { producer, log_ids, must_be_open, sender };
+        let joined = self.execute(Step::Join(join)).await?;
+        // As in `start`. This node leads the metadata, so it is the first to know of a seal.
+        let context = self.id.context();
+        context.check_primary(&context.node().state())?;
+        Ok(joined)
     }
 
     /// Commits or aborts the transaction with this number.
@@ -128,7 +140,12 @@ impl TransactionCoordinator<'_> {
         is_committed: bool,
     ) -> Result<Coordinated, Error> {
         let sender = Some(self.sender());
-        let finish = Finish { producer, number, is_committed, sender, ..Finish::default() };
+        let mut finish = Finish { producer, number, is_committed, sender, ..Finish::default() };
+        let context = self.id.context();
+        if is_committed && number != 0 && context.level() >= Level::SECOND {
+            finish.results =
+                results::find(context, self.log, producer.producer_id, own_call()).await?;
+        }
         self.execute(Step::Finish(finish)).await
     }
 

@@ -19,6 +19,7 @@ use quipu_protocol::proto::internal::{
 use quipu_protocol::types::LogId;
 use tokio::sync::oneshot;
 
+use super::results;
 use crate::commands::{execute, execute_one};
 use crate::context::Context;
 use crate::counters::add;
@@ -26,7 +27,7 @@ use crate::peer::{CallSource, RequestContext};
 use crate::{Error, Freshness, topic};
 
 /// Number of coordinators. It never changes, because it determines the coordinator of each id.
-const COORDINATORS: u32 = 16;
+pub const COORDINATORS: u32 = 16;
 /// Maximum time for which a client waits until all partitions have the outcome of a transaction.
 /// Slower partitions get the outcome in the background.
 const DELIVERY_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -106,7 +107,6 @@ async fn end_in_partitions(
     end: &TransactionEnd,
     call: RequestContext,
 ) -> Delivered {
-    let command = command_of(end);
     let logs: Vec<_> = end.log_ids.iter().map(|id| LogId::of(Some(*id))).collect();
     let mut is_ended_by_log = BTreeMap::new();
     let mut existing = Vec::new();
@@ -119,7 +119,7 @@ async fn end_in_partitions(
             Err(_) => drop(is_ended_by_log.insert(log, false)),
         }
     }
-    let commands = existing.iter().map(|log| (*log, command.clone())).collect();
+    let commands = existing.iter().map(|log| (*log, command_of(context, end, *log))).collect();
     let ended = execute(context, commands, call).await;
     is_ended_by_log.extend(existing.into_iter().zip(ended.iter().map(Result::is_ok)));
     let mut log_ids = Vec::new();
@@ -149,10 +149,11 @@ async fn confirm_end(
     coordinate(context, coordinator, Step::Confirm(confirm), call).await.is_ok()
 }
 
-fn command_of(end: &TransactionEnd) -> Command {
+fn command_of(context: &Context, end: &TransactionEnd, log: LogId) -> Command {
     let TransactionEnd { producer_id, producer_epoch, number, is_committed, .. } = *end;
-    let end = EndTransaction { producer_id, producer_epoch, number, is_committed, leader_ms: 0 };
-    Command::EndTransaction(end)
+    let outcome =
+        EndTransaction { producer_id, producer_epoch, number, is_committed, ..Default::default() };
+    Command::EndTransaction(results::add_to(context, outcome, log, &end.results))
 }
 
 /// Runs the steps of [`deliver`] in the background. Waits until each partition has the outcome or
@@ -184,7 +185,7 @@ pub(crate) fn own_call() -> RequestContext {
 ///
 /// # Errors
 /// [`Error::NoLeader`] if this node does not know the topic and cannot get the newest metadata.
-async fn has_log(context: &Context, log: LogId) -> Result<bool, Error> {
+pub(super) async fn has_log(context: &Context, log: LogId) -> Result<bool, Error> {
     let has_topic = || {
         let topic = topic_of(log);
         topic.is_some_and(|(topic, _)| context.node().state().topic(topic).is_some())
@@ -248,7 +249,7 @@ pub async fn ask_outcome(
         Some(TransactionEnd { producer_id, number, is_committed, ..TransactionEnd::default() })
     };
     let Some(end) = end else { return Ok(false) };
-    execute_one(context, log, command_of(&end), own_call()).await?;
+    execute_one(context, log, command_of(context, &end, log), own_call()).await?;
     add(&context.counters().transactions_resolved, 1);
     if has_coordinator {
         let confirm = Confirm { producer_id, number, log_ids: vec![log.into()] };

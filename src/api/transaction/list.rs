@@ -44,7 +44,7 @@ pub(crate) async fn unfinished(
     context: &Context,
     call: RequestContext,
 ) -> Result<Vec<TransactionalId>, Error> {
-    let requests = coordinators(context).into_iter().map(|log| ask(context, log, call));
+    let requests = coordinators(context).into_iter().map(|log| ask(context, log, 0, call));
     let mut ids = Vec::new();
     for response in join_all(requests).await {
         ids.extend(response?.ids);
@@ -52,13 +52,15 @@ pub(crate) async fn unfinished(
     Ok(ids)
 }
 
-/// Asks the leader of one coordinator for its unfinished transactions.
-async fn ask(
+/// Asks the leader of one coordinator for its unfinished transactions, or for that of
+/// `producer_id` unless it is 0.
+pub(super) async fn ask(
     context: &Context,
     log: LogId,
+    producer_id: u64,
     call: RequestContext,
 ) -> Result<GetTransactionalIdsResponse, Error> {
-    let request = GetTransactionalIdsRequest { log_id: Some(log.into()) };
+    let request = GetTransactionalIdsRequest { log_id: Some(log.into()), producer_id };
     let attempt = |hint| async move {
         match context.route(log, hint) {
             Route::Remote(node) if call.may_forward => {
@@ -82,7 +84,9 @@ pub async fn serve(
     };
     // A new leader may not have applied the last commands of the previous one yet.
     handle.read_index().await?;
-    Ok(GetTransactionalIdsResponse { ids: handle.transactional_ids().await? })
+    let mut ids = handle.transactional_ids().await?;
+    ids.retain(|id| request.producer_id == 0 || id.producer_id == request.producer_id);
+    Ok(GetTransactionalIdsResponse { ids })
 }
 
 /// Returns the partitions that have not confirmed the end of a transaction, by topic.

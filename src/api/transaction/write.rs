@@ -17,15 +17,15 @@ use quipu_engine::partition::{
     Command, Finish, HoldOffset, HoldRecords, OffsetCommit, ProducerEpoch, SettleRecords, Step,
     Write,
 };
-use quipu_protocol::proto::internal::{Coordinated, TransactionRef};
+use quipu_protocol::proto::internal::{Coordinated, ResultRef, TransactionRef};
 use quipu_protocol::proto::v1::{
     ErrorReason, ProduceRequest, WriteRequest, WriteResponse, WrittenBatch,
 };
 use quipu_protocol::types::{Id, Level, LogId, sequence_after};
 use tokio::time::Instant;
 
-use super::content;
 use super::coordinator::{coordinate, coordinator_of, deliver, deliver_soon};
+use super::{content, results};
 use crate::access::user::unique_name;
 use crate::commands::execute_in_generation;
 use crate::context::lookup::PartitionRef;
@@ -203,6 +203,18 @@ impl Changes {
         hasher.finalize()
     }
 
+    /// Names the results of the consumed records, given the offsets of the stored batches.
+    fn results(&self, context: &Context, offsets: &[u64]) -> Vec<ResultRef> {
+        if self.offsets.is_empty() && self.finished.is_empty() {
+            return Vec::new();
+        }
+        let mut first_offsets = BTreeMap::new();
+        for ((_, batch), offset) in self.batches.iter().zip(offsets) {
+            first_offsets.entry(batch.target.log).or_insert(*offset);
+        }
+        results::name(context, first_offsets)
+    }
+
     /// Describes the stored batches for the client.
     fn respond(&self, offsets: &[u64], is_repeated: bool) -> WriteResponse {
         let mut batches = Vec::with_capacity(offsets.len());
@@ -305,6 +317,7 @@ async fn run(
         producer,
         number,
         is_committed,
+        results: changes.results(context, &offsets),
         offsets,
         sender: None,
         batches_crc: changes.batches_crc(),

@@ -106,7 +106,7 @@ impl Target<'_> {
                 producer_epoch: open.id.producer_epoch,
                 number: open.id.number,
                 is_committed: self.cut.committed.contains(&open.id.producer_id),
-                leader_ms: 0,
+                ..EndTransaction::default()
             };
             handle.command(Command::EndTransaction(end)).await?;
         }
@@ -247,7 +247,8 @@ impl Sink for Target<'_> {
             part.push(entry);
             if part_bytes >= COPY_BYTES || entries.peek().is_none() {
                 let end = part.iter().fold(after, |position, entry| position.at(&entry.header));
-                let commit = self.handle.append_mirrored(after, std::mem::take(&mut part)).await?;
+                let commit =
+                    self.handle.append_mirrored(after, std::mem::take(&mut part), false).await?;
                 commit.await?;
                 after = end;
                 part_bytes = 0;

@@ -285,6 +285,10 @@ impl State {
             | Kind::NoteResent(_) => true,
             Kind::SetBucket(set) => set.after.as_ref().is_none_or(|it| it.restore.is_none()),
             Kind::DeleteTopic(delete) => is_local(&delete.id),
+            // A standby receives the transactional ids of its primary during a switchover.
+            Kind::CreateTopic(create) if create.name == TRANSACTIONS_TOPIC => {
+                self.pair.is_standby() && self.level() >= Level::SECOND
+            }
             Kind::CreateTopic(_)
             | Kind::AlterTopic(_)
             | Kind::AddPartitions(_)
@@ -403,9 +407,11 @@ impl State {
     }
 
     fn take_over(&mut self, TakeOver { id, epoch, skips }: TakeOver, time_ms: i64) {
-        // The coordinators of a former primary have missed all transactions since, and would fence
-        // the producers that return.
+        // DURABILITY: only a switchover has just filled the coordinators. Any others have missed
+        // transactions, and would fence the producers that return.
+        let are_current = skips == 0 && self.level() >= Level::SECOND;
         if self.pair.is_standby()
+            && !are_current
             && let Some(coordinators) = self.topic_named(TRANSACTIONS_TOPIC).map(|topic| topic.id)
         {
             self.topics.remove(&coordinators);

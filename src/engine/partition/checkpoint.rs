@@ -14,6 +14,7 @@ use super::archive::Archive;
 use super::command::Compact;
 use super::groups::{GROUPS_MAX, GroupEntry, Groups};
 use super::message_ids::MessageIds;
+use super::mirror::provisional::{Provisional, ProvisionalEntry};
 use super::mirror::role::{ContinuedLog, Role};
 use super::mirror::{Mirror, OriginPosition};
 use super::producers::{PRODUCERS_MAX, Producer, Producers};
@@ -55,6 +56,8 @@ struct Checkpoint {
     skipped_losses: u64,
     #[prost(uint64, tag = "16")]
     lead_ms: u64,
+    #[prost(message, repeated, tag = "17")]
+    provisional: Vec<ProvisionalEntry>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -89,6 +92,7 @@ impl From<&State> for Checkpoint {
             skips: state.skips.clone(),
             skipped_losses: state.skipped_losses,
             lead_ms: state.lead_ms,
+            provisional: state.provisional.entries(),
         }
     }
 }
@@ -136,6 +140,7 @@ impl TryFrom<Checkpoint> for State {
             skips: checkpoint.skips,
             skipped_losses: checkpoint.skipped_losses,
             lead_ms: checkpoint.lead_ms,
+            provisional: Provisional::from_entries(checkpoint.provisional),
         })
     }
 }

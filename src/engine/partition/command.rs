@@ -19,6 +19,7 @@ use quipu_protocol::types::{Id, Level};
 
 use super::archive::SetArchive;
 use super::error::CommandError;
+use super::mirror::provisional::ConfirmResults;
 use super::queue::command::{
     AddRecords, ERROR_BYTES_MAX, LeaseRecords, Leased, SETTLED_MAX, SettleRecords, Settled,
     TrimQueue, UPCOMING_MAX,
@@ -222,13 +223,15 @@ pub enum Command {
     SetArchive(Box<SetArchive>),
     #[prost(message, tag = "18")]
     TrimQueue(TrimQueue),
+    #[prost(message, tag = "19")]
+    ConfirmResults(ConfirmResults),
 }
 
 #[derive(Clone, PartialEq, Message)]
 struct Payload {
     #[prost(
         oneof = "Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
     )]
     command: Option<Command>,
 }
@@ -347,10 +350,13 @@ impl Command {
     pub fn level(&self) -> Level {
         match self {
             Self::Coordinate(Coordinate { step: Some(super::Step::Finish(finish)), .. })
-                if finish.content_crc != 0 =>
+                if finish.content_crc != 0 || !finish.results.is_empty() =>
             {
                 Level::SECOND
             }
+            Self::EndTransaction(end) if !end.results.is_empty() => Level::SECOND,
+            Self::Coordinate(Coordinate { step: Some(super::Step::Adopt(_)), .. })
+            | Self::ConfirmResults(_) => Level::SECOND,
             Self::AddRecords(AddRecords { upcoming, .. })
             | Self::LeaseRecords(LeaseRecords { upcoming: Some(upcoming), .. })
                 if !upcoming.unreadable.is_empty() || !upcoming.dead_letters.is_empty() =>

@@ -43,6 +43,7 @@ use super::queue::by_group::Queues;
 use super::queue::command::{
     AddRecords, LeaseRecords, Leased, SettleRecords, Settlement, TrimQueue, Upcoming,
 };
+use super::queue::undo::Job;
 use super::queue::{LeaderTime, Queue, QueueContext, QueueCounts, QueueState};
 use super::transaction::HoldOffset;
 
@@ -77,7 +78,7 @@ impl CommittedOffset {
     }
 
     /// Creates an offset that no member has committed.
-    fn at(offset: u64) -> Self {
+    pub(super) fn at(offset: u64) -> Self {
         Self { offset, ..Self::default() }
     }
 }
@@ -392,6 +393,7 @@ impl Groups {
             Command::SettleRecords(settle) => Some(self.settle(settle, context)),
             Command::InitProducer(_)
             | Command::SetRole(_)
+            | Command::ConfirmResults(_)
             | Command::SetArchive(_)
             | Command::Compact(_)
             | Command::BeginTransaction(_)
@@ -444,6 +446,54 @@ impl Groups {
         let may_go_back = rewinds && self.queues.get(&commit.group).is_none();
         if is_later || may_go_back {
             group.position = Some(CommittedOffset::of(commit));
+        }
+    }
+
+    /// Returns the jobs that a command would finish.
+    pub(super) fn jobs_of(&self, settle: &SettleRecords) -> Vec<Job> {
+        let Some(queue) = self.queues.get(&settle.group) else { return Vec::new() };
+        settle.deliveries.iter().filter_map(|id| queue.job(id)).collect()
+    }
+
+    /// Returns a group to a position that it had before, unless it is further back already.
+    pub(super) fn move_back(&mut self, id: &GroupId, to: Option<CommittedOffset>, log_start: u64) {
+        let Some(group) = self.by_id.get_mut(id) else { return };
+        let offset_of = |position: &Option<CommittedOffset>| Some(position.as_ref()?.offset);
+        let to = match self.queues.get(id) {
+            // The open records before the log start exist only in the queue.
+            Some(_) => Some(CommittedOffset::at(offset_of(&to).unwrap_or(0).max(log_start))),
+            None => to,
+        };
+        if offset_of(&to) < offset_of(&group.position) {
+            self.queues.change(id, |queue, _| queue.move_back(offset_of(&to).unwrap_or(0)));
+            group.position = to;
+        }
+    }
+
+    /// Lets a queue deliver finished jobs again.
+    pub(super) fn reopen<'a>(
+        &mut self,
+        id: &GroupId,
+        jobs: impl Iterator<Item = &'a Job>,
+        log_start: u64,
+        now_ms: i64,
+    ) {
+        let cursor = self.cursor(&QueueRef { group: *id, start: 0 }, log_start);
+        let first_refused = self.queues.change(id, |queue, limit| {
+            let mut refused = Vec::new();
+            for job in jobs.filter(|job| job.offset < cursor) {
+                if job.is_in_log() && job.offset < log_start {
+                    // The job was deleted before this cluster could keep it.
+                } else if queue.size().records < limit.records {
+                    queue.reopen(job, now_ms);
+                } else {
+                    refused.push(job.offset);
+                }
+            }
+            refused.into_iter().min()
+        });
+        if let Some(offset) = first_refused.flatten() {
+            self.move_back(id, Some(CommittedOffset::at(offset)), log_start);
         }
     }
 

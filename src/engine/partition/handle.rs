@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use quipu_protocol::proto::internal::{
-    ListOpenRequest, OpenRecord, TransactionRef, TransactionalId,
+    ListOpenRequest, OpenRecord, TransactionPart, TransactionRef, TransactionalId,
 };
 use quipu_protocol::proto::v1::OffsetRange;
 use quipu_protocol::types::{CLOCK_TOLERANCE_MS, EARLIEST_TIME_MS, Level, LogId, ReplicaId};
@@ -36,6 +36,7 @@ use super::queue::{LeaderTime, QueueCounts};
 use super::replica::{Acks, Replica, Request, Response};
 use super::state::State;
 use super::transaction::OpenTransaction;
+use super::transaction::coordinator::Adopt;
 use super::transaction::outcomes::Outcomes;
 use crate::partition::DueSkips;
 use crate::raft::{
@@ -554,6 +555,30 @@ impl Handle {
         self.read(State::transactional_ids).await
     }
 
+    /// Returns a page of this coordinator's ids from the name `from` on, except those with the
+    /// prefix `omitted`, and the first name of the next page.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn export_ids(
+        &self,
+        from: String,
+        omitted: &'static str,
+    ) -> Result<(Adopt, Option<String>), RequestError> {
+        self.read(move |state| state.coordinator.export(&from, omitted, state.time.now_ms)).await
+    }
+
+    /// See [`State::transaction_part`].
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn transaction_part(
+        &self,
+        producer_id: u64,
+    ) -> Result<TransactionPart, RequestError> {
+        self.read(move |state| state.transaction_part(producer_id)).await
+    }
+
     /// Returns what this replica has to compact.
     ///
     /// # Errors
@@ -659,11 +684,12 @@ impl Handle {
         &self,
         after: OriginPosition,
         entries: Vec<Entry>,
+        is_standby: bool,
     ) -> Result<MirrorFuture, RequestError> {
         self.check_disk()?;
         let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
         let permit = self.budget.mirrors.take(bytes).await;
-        let receiver = self.send(Request::Mirror { after, entries }, permit)?.receiver;
+        let receiver = self.send(Request::Mirror { after, entries, is_standby }, permit)?.receiver;
         Ok(MirrorFuture { receiver })
     }
 

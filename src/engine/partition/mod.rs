@@ -84,6 +84,7 @@ pub use self::mirror::origin::{
     LogEnd, NextPart, has_position, mirror_start, mirror_start_at, next_part,
     select as select_records,
 };
+pub use self::mirror::provisional::{ConfirmResults, ResultPartition, has_results};
 pub use self::mirror::role::Role;
 pub use self::mirror::{
     Mirror, MirrorError, MirrorStart, OriginPosition, command_in, decode_entry, encode_header,
@@ -106,8 +107,8 @@ pub use self::replica::{Acks, Replica, Request, Response};
 pub use self::skip::DueSkips;
 pub use self::state::{Applied, Effect, State, StoredBatch};
 pub use self::transaction::coordinator::{
-    Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Sender, Start, Step, TRANSACTIONS_TOPIC,
-    Write,
+    Adopt, Ask, Confirm, Coordinate, Finish, Join, ProducerEpoch, Sender, Start, Step,
+    TRANSACTIONS_TOPIC, Write,
 };
 pub use self::transaction::outcomes::Outcomes;
 pub use self::transaction::{EndTransaction, HoldOffset, HoldRecords, OpenTransaction};

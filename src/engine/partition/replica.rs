@@ -34,7 +34,7 @@ use super::archive::Archive;
 use super::command::{Command, FenceGeneration, GroupId, OffsetCommit, Reply};
 use super::error::Rejection;
 use super::groups::{QueueCall, QueueRef};
-use super::mirror::{Mirror, MirrorStart, OriginPosition, copy_of, level_of};
+use super::mirror::{Mirror, MirrorStart, OriginPosition, copy_of, level_of, standby_copy_of};
 use super::producers::{AppendDecision, AppendResult, ProducerBatchId, UncommittedBatches};
 use super::queue::LeaderTime;
 use super::queue::command::{LeaseRecords, Leased, SettleRecords, Settlement, Upcoming};
@@ -111,6 +111,8 @@ pub enum Request {
         /// The position that the entries follow.
         after: OriginPosition,
         entries: Vec<Entry>,
+        /// True if the origin is the primary of this cluster.
+        is_standby: bool,
     },
 }
 
@@ -592,6 +594,7 @@ impl Replica {
         request_id: RequestId,
         after: OriginPosition,
         entries: Vec<Entry>,
+        is_standby: bool,
         group: &mut Group,
     ) -> Option<Response> {
         match self.origin_position(group) {
@@ -608,7 +611,8 @@ impl Replica {
                 Err(rejection) => return Some(Response::Rejected(rejection)),
             }
         }
-        self.propose_mirrored(request_id, entries.into_iter().map(copy_of).collect(), group)
+        let copy = if is_standby { standby_copy_of } else { copy_of };
+        self.propose_mirrored(request_id, entries.into_iter().map(copy).collect(), group)
     }
 
     fn propose_mirrored(
@@ -777,8 +781,8 @@ impl StateMachine for Replica {
             }
             Request::OriginPosition => Some(self.origin_position(group)),
             Request::StartMirror(start) => self.start_mirror(request_id, &start, group),
-            Request::Mirror { after, entries } => {
-                self.append_mirrored(request_id, after, entries, group)
+            Request::Mirror { after, entries, is_standby } => {
+                self.append_mirrored(request_id, after, entries, is_standby, group)
             }
             Request::Append { batch, acks } => {
                 self.append(request_id, batch, acks, group, now, |_, _| Ok(()))

@@ -14,6 +14,7 @@ use super::command::{Command, Compact, Reply, ResetOffsets, decode_log_start};
 use super::error::{CommandError, Rejection};
 use super::groups::{ApplyContext, Groups};
 use super::mirror::Mirror;
+use super::mirror::provisional::Provisional;
 use super::mirror::role::Role;
 use super::producers::{AppendResult, ProducerUpdate, Producers, SequenceCheck};
 use super::queue::command::Settlement;
@@ -33,6 +34,7 @@ pub struct State {
     pub(super) groups: Groups,
     pub(super) role: Role,
     pub(super) mirror: Option<Box<Mirror>>,
+    pub(super) provisional: Provisional,
     pub(super) compaction: Compact,
     pub(crate) coordinator: Coordinator,
     pub(super) archive: Option<Box<Archive>>,
@@ -162,6 +164,7 @@ impl State {
             groups: Groups::default(),
             role: Role::default(),
             mirror: None,
+            provisional: Provisional::default(),
             compaction: Compact::default(),
             coordinator: Coordinator::default(),
             archive: None,
@@ -258,8 +261,10 @@ impl State {
         decoded: Option<Result<Command, CommandError>>,
     ) -> Result<Reply, Rejection> {
         let command = decoded.expect("the payload of a control entry was decoded")?;
-        if let Command::SetRole(set) = command {
-            return self.set_role(set);
+        match &command {
+            Command::SetRole(set) => return self.set_role(*set),
+            Command::ConfirmResults(confirm) => return Ok(self.confirm_results(confirm)),
+            _ => {}
         }
         let skips = self.skips().to_vec();
         // The groups of the origin are read while those of the mirror change.

@@ -7,6 +7,7 @@ mod leader;
 mod message_ids;
 mod mirror;
 mod producers;
+mod provisional;
 mod queues;
 mod replicas;
 mod transactions;

@@ -10,11 +10,15 @@
 //! | `addresses` | learns the addresses of the peer's nodes |
 //! | `definitions` | transfers the topics, groups and users of the primary |
 //! | `sync` | a standby adopts definitions, compares its topics, and completes switchovers |
+//! | `handover` | a standby takes the writers of its sealed primary |
+//! | `results` | confirms that the results of copied commits have arrived |
 //! | `diverged` | lists and resends the records that a failover has left behind |
 
 mod addresses;
 pub mod definitions;
 pub mod diverged;
+mod handover;
+mod results;
 mod rules;
 pub mod status;
 mod sync;
@@ -206,6 +210,7 @@ pub async fn fail_over(
     if !request.is_partial {
         check_complete(&state, is_followed && peer.pair_id.is_empty())?;
     }
+    let repeated_work = results::before_failover(context, &state).await;
     if !request.validate_only {
         let take_over = |state: &State| {
             let id = pair_id(context, state);
@@ -227,6 +232,7 @@ pub async fn fail_over(
         aborted_partitions,
         copied_until_ms,
         differences,
+        repeated_work,
     })
 }
 
@@ -345,6 +351,7 @@ pub async fn detach(
     call: RequestContext,
 ) -> Result<api::DetachStandbyResponse, Error> {
     let described = describe(context, call).await?;
+    let repeated_work = results::before_failover(context, &context.node().state()).await;
     let leave = |state: &State| {
         if state.pair().is_standby() {
             // DURABILITY: with an id of its own, this cluster does not displace its former primary.
@@ -358,7 +365,7 @@ pub async fn detach(
         }
     };
     change_newest(context, call, leave).await?;
-    Ok(api::DetachStandbyResponse {})
+    Ok(api::DetachStandbyResponse { repeated_work })
 }
 
 pub(crate) fn start_tasks(context: &Context, tasks: &mut JoinSet<()>) {
@@ -367,5 +374,6 @@ pub(crate) fn start_tasks(context: &Context, tasks: &mut JoinSet<()>) {
     tasks.spawn(runner.run(watch::Watcher::new(context)));
     tasks.spawn(runner.run(addresses::AddressSearch::new(context)));
     tasks.spawn(runner.run(sync::Synchronizer::new(context)));
+    tasks.spawn(runner.run(results::Confirmer::new(context)));
     tasks.spawn(runner.run(diverged::Cleanup(context.clone())));
 }

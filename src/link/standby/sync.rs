@@ -101,6 +101,7 @@ impl Synchronizer {
             && id_of(&primary.switchover_token) == Some(switchover.token)
             && has_all_seals(state, &primary, &mirrors_of_standby(&self.context).await)
         {
+            super::handover::complete(&self.context, state, &primary).await?;
             let confirm = Switchover { epoch: next_epoch(pair.epoch), ..switchover };
             change_pair(&self.context, pair.version, PairEvent::Switch(confirm)).await?;
         } else if self.stages_checked.elapsed() > STAGE_INTERVAL {

@@ -337,6 +337,7 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         Method::ListDiverged => one(&[Monitor], &api::ListDivergedRequest::default()),
         Method::ResendDiverged => one(&[Admin], &api::ResendDivergedRequest::default()),
         Method::WatchPeer => one(&[Admin], &api::WatchPeerRequest::default()),
+        Method::GetWriters => one(&[Admin], &api::GetWritersRequest::default()),
         Method::GetDefinitions => one(&[Admin], &api::GetDefinitionsRequest::default()),
         Method::DeleteLink => {
             one(&[Admin], &api::DeleteLinkRequest { name: "l".to_owned(), detach: false })
@@ -406,6 +407,7 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         | Method::GetGroupOffsets
         | Method::GetMeasurements
         | Method::ServeKafka
+        | Method::GetTransactionParts
         | Method::GetTransactionalIds => vec![],
     }
 }

@@ -476,7 +476,7 @@ fn a_segment_after_an_unknown_entry_has_no_checkpoint() {
         tip = entry.header.tip();
         entry
     });
-    let copy = Request::Mirror { after: position, entries: entries.collect() };
+    let copy = Request::Mirror { after: position, entries: entries.collect(), is_standby: false };
     let node = cluster.node(leader);
     node.request(1, Request::StartMirror(start));
     node.request(2, copy);

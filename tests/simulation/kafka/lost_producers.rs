@@ -39,7 +39,9 @@ async fn a_lost_transaction_never_commits_and_its_client_gets_a_new_producer() {
     for (software, at_add_offsets, at_abort, offset) in cases {
         producer.write("666").await;
         assert_eq!((producer.add_offsets().await, producer.hold(66).await), (0, 0));
-        pair.switch_over().await;
+        pair.settle().await;
+        pair.fail_over().await;
+        pair.settle().await;
         let nodes = pair.primary().addresses();
         producer.move_to(&nodes).await;
         greet(&mut producer.client, "kafka-python").await;

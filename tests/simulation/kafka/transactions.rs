@@ -100,7 +100,7 @@ impl Producer {
     }
 
     /// Connects to the coordinator of other nodes, and keeps the producer.
-    pub(super) async fn move_to(&mut self, nodes: &[SocketAddr]) {
+    pub async fn move_to(&mut self, nodes: &[SocketAddr]) {
         self.nodes = nodes.to_vec();
         self.client = connect(nodes).await;
     }
@@ -112,6 +112,19 @@ impl Producer {
         self.id = renewed.producer_id;
         self.epoch = renewed.producer_epoch;
         self.next_sequence = 0;
+    }
+
+    /// Like [`Self::renew`], but only returns the error code.
+    pub async fn try_renew(&mut self) -> i16 {
+        init(&mut self.client, TIMEOUT_MS, (self.id, self.epoch)).await.error_code
+    }
+
+    /// Adds an offset in another topic to the open transaction.
+    pub async fn consume(&mut self, topic: &str, offset: i64) {
+        let mut request = self.offset_request(offset);
+        topic.clone_into(&mut request.topics[0].name);
+        let code = |held: &TxnOffsetCommitResponse| held.topics[0].partitions[0].error_code;
+        assert_eq!(self.call(Api::TxnOffsetCommit, 3, &request, code).await, 0);
     }
 
     /// Sends a request to the coordinator until its error code is final.

@@ -5,12 +5,14 @@
 //! | `following` | what a standby follows, and what it refuses |
 //! | `switchover` | planned takeovers, and their interruption |
 //! | `failover` | takeovers without the primary, its return, and the records that it sets aside |
+//! | `once` | retries and transactions across takeovers |
 //! | `repair` | which of these records are resent, a second failure meanwhile, and the fence |
 //! | `lost_primary` | a primary that was wiped, rolled back or restored |
 
 mod failover;
 mod following;
 mod lost_primary;
+mod once;
 mod repair;
 mod switchover;
 

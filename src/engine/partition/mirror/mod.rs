@@ -24,6 +24,7 @@
 //!                  69.. checkpoint of the origin
 //! 0 u8 2, entry    1 [u8; 80] header                    81.. payload
 //! 0 u8 3, commit   (the header of the entry names the producer)
+//! 0 u8 4, as 2, for a commit that a standby applies provisionally: see `provisional`
 //!
 //! position: [u8; 16] log id   u64 index   u64 term   u64 end offset
 //!           i64 append time, ms   u32 chain
@@ -40,6 +41,7 @@
 pub(super) mod commits;
 pub(super) mod interrupted;
 pub(super) mod origin;
+pub(super) mod provisional;
 pub(super) mod role;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -52,6 +54,7 @@ use super::error::{CommandError, Rejection};
 use super::groups::Groups;
 use super::producers::{Producers, SequenceCheck};
 use super::state::{Applied, Effect, State, StoredBatch};
+use super::transaction::EndTransaction;
 use crate::storage::{
     ABORTED, Entry, EntryHeader, HEADER_BYTES, HeaderError, Kind, PAYLOAD_BYTES_MAX, TRANSACTIONAL,
     Tip,
@@ -60,6 +63,7 @@ use crate::storage::{
 const START: u8 = 1;
 const ENTRY: u8 = 2;
 const COMMIT: u8 = 3;
+const PROVISIONAL: u8 = 4;
 /// Length of an encoded [`OriginPosition`].
 pub(super) const POSITION_BYTES: usize = 52;
 /// Maximum size of the state of an origin.
@@ -344,14 +348,31 @@ fn origin_state(state: &[u8]) -> Result<State, CommandError> {
 }
 
 /// Creates the entry of a mirror for an entry of the origin.
-pub(super) fn copy_of(mut entry: Entry) -> Entry {
+pub(super) fn copy_of(entry: Entry) -> Entry {
+    copy_as(ENTRY, entry)
+}
+
+/// As [`copy_of`], for a standby. A link moves each topic by itself, so it awaits no results.
+pub(super) fn standby_copy_of(entry: Entry) -> Entry {
+    let has_results = entry.header.is_transactional() && end_with_results(&entry).is_some();
+    copy_as(if has_results { PROVISIONAL } else { ENTRY }, entry)
+}
+
+fn end_with_results(entry: &Entry) -> Option<EndTransaction> {
+    match command_in(entry)? {
+        (_, Command::EndTransaction(end)) if !end.results.is_empty() => Some(end),
+        _ => None,
+    }
+}
+
+fn copy_as(format: u8, mut entry: Entry) -> Entry {
     // This index belongs to a replica of the origin.
     entry.header.synced_index = 0;
     if entry.header.kind == Kind::Records {
         return entry;
     }
     let mut payload = BytesMut::with_capacity(1 + HEADER_BYTES + entry.payload.len());
-    payload.put_u8(ENTRY);
+    payload.put_u8(format);
     payload.put_slice(&encode_header(&entry.header));
     payload.put_slice(&entry.payload);
     // If the origin is a mirror itself, its entry can skip offsets.
@@ -388,7 +409,7 @@ impl<'a> Payload<'a> {
                 let position = OriginPosition::decode(&mut bytes).ok_or(malformed(fault))?;
                 Ok(Self::Start { role_version, log_end, position, state: bytes })
             }
-            ENTRY => {
+            ENTRY | PROVISIONAL => {
                 let fault = "the header of a copied entry is invalid";
                 let header = bytes.split_off(..HEADER_BYTES).and_then(|b| b.try_into().ok());
                 let header = EntryHeader::decode(header.ok_or(malformed(fault))?, HEADER_SEED);
@@ -485,6 +506,7 @@ impl State {
         header: &EntryHeader,
         payload: &[u8],
     ) -> Result<(), Rejection> {
+        let is_provisional = payload.first() == Some(&PROVISIONAL);
         match Payload::decode(payload)? {
             Payload::Start { role_version, log_end, position, state } => {
                 let state = origin_state(state)?;
@@ -518,6 +540,8 @@ impl State {
                     }
                     _ => state,
                 };
+                // Provisional commits cannot keep their records, because a log has no gaps.
+                self.log_start = self.log_start.max(state.log_start);
                 self.mirror = Some(Box::new(Mirror { position, state }));
             }
             // Readers find the outcome in the header. The state gets it with the next checkpoint
@@ -526,7 +550,17 @@ impl State {
             Payload::Entry(copied, payload) => {
                 let mirror = self.mirror.as_mut().ok_or(Rejection::NotContinued)?;
                 mirror.position.after(&copied)?;
+                if is_provisional {
+                    let entry = Entry { header: copied, payload: Bytes::copy_from_slice(payload) };
+                    if let Some(end) = end_with_results(&entry) {
+                        self.provisional.note(&mirror.state, &end);
+                    }
+                }
+                let log_start = mirror.state.log_start;
                 let rejection = mirror.apply(&copied, payload).rejection();
+                if mirror.state.log_start > log_start {
+                    self.follow_log_start();
+                }
                 // The origin has rejected the entry, too, unless this version does not know it.
                 if let Some(rejection) = rejection
                     && !rejection.is_deterministic()
@@ -535,8 +569,6 @@ impl State {
                 }
             }
         }
-        let copied_start = self.mirror.as_ref().map_or(0, |mirror| mirror.state.log_start);
-        self.log_start = self.log_start.max(copied_start);
         Ok(())
     }
 }

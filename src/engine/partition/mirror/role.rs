@@ -92,16 +92,18 @@ impl State {
     /// Continues with the copied producers and group offsets, if the partition is a mirror.
     fn take_over(&mut self) {
         let Some(mirror) = self.mirror.take() else { return };
+        let provisional = std::mem::take(&mut self.provisional);
         let OriginPosition { log, tip } = mirror.position;
         self.role.continued = Some(ContinuedLog { log: log.0.into(), end_offset: tip.end_offset });
         let mut copied = mirror.state;
-        let is_complete = copied.role.seal.is_some();
+        let is_complete = copied.role.seal.is_some() && provisional.is_empty();
         // The copied partition can be a mirror itself.
         copied.take_over();
         let deleted_before = copied.compaction.deleted_before;
         self.compaction.deleted_before = self.compaction.deleted_before.max(deleted_before);
         self.time.now_ms = self.time.now_ms.max(copied.time.now_ms);
-        self.log_start = self.log_start.max(copied.log_start);
+        self.log_start = self.log_start.max(provisional.log_start(&copied));
+        provisional.undo(&mut copied.groups, self.log_start, self.time.now_ms);
         if !is_complete {
             copied.raise_queue_epochs();
         }

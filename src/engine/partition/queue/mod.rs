@@ -57,6 +57,7 @@ pub(super) mod by_group;
 pub(super) mod command;
 mod open_records;
 mod settle;
+pub(super) mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

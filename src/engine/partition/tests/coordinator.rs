@@ -253,3 +253,34 @@ fn a_commit_without_a_number_only_returns_the_number() {
     assert_eq!(step(&mut replica, Step::Finish(finish)).unwrap().number, 1);
     assert_eq!(ask(&mut replica, producer, 1, 0), None, "the transaction stays open");
 }
+
+#[test]
+fn another_cluster_adopts_the_ids_in_pages_and_a_late_page_takes_nothing_back() {
+    let mut primary = Replica::new();
+    let written = producer_of(&write(&mut primary, 7).unwrap());
+    finish(&mut primary, written, 1, true).unwrap();
+    let producer = start(&mut primary);
+    join(&mut primary, producer).unwrap();
+    for n in 0..9 {
+        step(&mut primary, Step::Start(Start { id: format!("{n}"), ..Start::default() })).unwrap();
+    }
+    let mut standby = Replica::new();
+    let mut pages = Vec::new();
+    let mut next = Some(String::new());
+    while let Some(from) = next {
+        let page;
+        (page, next) = primary.state.coordinator.export(&from, "0", primary.state.time.now_ms);
+        step(&mut standby, Step::Adopt(page.clone())).unwrap();
+        pages.push(page);
+    }
+    assert!(pages.len() > 1);
+    assert_eq!(standby.state.coordinator.entries().len(), 10);
+    assert_eq!(standby.state.transactional_ids(), []);
+    assert_eq!(finish(&mut standby, producer, 1, true), Err(Rejection::TransactionExpired));
+    assert!(write(&mut standby, 7).unwrap().is_repeated);
+    write(&mut standby, 8).unwrap();
+    for page in pages {
+        step(&mut standby, Step::Adopt(page)).unwrap();
+    }
+    assert_eq!(write(&mut standby, 7), Err(Rejection::WriteNumberPassed { last: 8 }));
+}

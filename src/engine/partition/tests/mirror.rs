@@ -21,14 +21,14 @@ use crate::storage::Tip;
 const ORIGIN: LogId = LogId(Uuid::from_u128(0x51));
 
 /// The log of an origin, with the position and the state after each entry.
-struct Origin {
-    entries: Vec<Entry>,
+pub(super) struct Origin {
+    pub(super) entries: Vec<Entry>,
     positions: Vec<OriginPosition>,
     states: Vec<State>,
 }
 
 impl Origin {
-    fn new(proposals: &[TestEntry]) -> Self {
+    pub(super) fn new(proposals: &[TestEntry]) -> Self {
         let mut position = OriginPosition { log: ORIGIN, tip: Tip::EMPTY };
         let mut state = State::new();
         let mut origin =
@@ -47,23 +47,23 @@ impl Origin {
         origin
     }
 
-    fn start_at(&self, n: usize) -> MirrorStart {
+    pub(super) fn start_at(&self, n: usize) -> MirrorStart {
         MirrorStart::new(self.positions[n], self.states[n].checkpoint())
     }
 }
 
 /// The state of a mirror, and the end of its log.
-struct TestMirror {
-    state: State,
+pub(super) struct TestMirror {
+    pub(super) state: State,
     end_offset: u64,
 }
 
 impl TestMirror {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { state: State::new(), end_offset: 0 }
     }
 
-    fn append(&mut self, mut entry: Entry) -> Effect {
+    pub(super) fn append(&mut self, mut entry: Entry) -> Effect {
         let header = &mut entry.header;
         header.index = self.state.applied_index() + 1;
         header.term = 9;
@@ -75,7 +75,7 @@ impl TestMirror {
         effect
     }
 
-    fn start(&mut self, start: &MirrorStart) {
+    pub(super) fn start(&mut self, start: &MirrorStart) {
         let entry = start.to_entry(self.end_offset, None);
         assert_eq!(self.append(entry), Effect::Mirrored(Ok(())));
     }
@@ -277,7 +277,7 @@ fn states_inside_each_other_are_limited() {
     }
 }
 
-fn set_role(version: u64, seal: Option<Uuid>) -> Entry {
+pub(super) fn set_role(version: u64, seal: Option<Uuid>) -> Entry {
     let payload = Command::SetRole(SetRole { version, seal: seal.map(Id::from) }).to_payload();
     Entry::new(Kind::Control, 0, 0, payload, 0)
 }
@@ -361,7 +361,7 @@ fn a_copy_of_a_mirror_takes_over_the_producers_of_the_first_log() {
     assert_eq!(last.state.producers(), first.states[2].producers());
 }
 
-fn fence(generation: u64) -> Command {
+pub(super) fn fence(generation: u64) -> Command {
     Command::FenceGeneration(FenceGeneration {
         group: group("g"),
         generation,

@@ -187,6 +187,7 @@ fn of_transaction() -> impl Strategy<Value = Command> {
                     number,
                     is_committed,
                     leader_ms,
+                    ..EndTransaction::default()
                 });
             }
             4 => Step::Start(Start { id, timeout_ms: 9, is_abort: flag, ..Start::default() }),
@@ -237,6 +238,8 @@ pub(super) fn entries_of(proposals: &[TestEntry]) -> Vec<Entry> {
             .at_time(now_ms);
         if proposal.kind == Kind::Records {
             set_batch_id(&mut entry.header, &proposal.batch_id);
+        } else if let Ok(Command::EndTransaction(end)) = Command::decode(&proposal.payload) {
+            end.mark(&mut entry.header);
         }
         end_offset = entry.header.end_offset();
         entries.push(entry);

@@ -25,7 +25,8 @@ fn begin(replica: &mut Replica, transaction: TransactionRef) -> Result<(), Rejec
 
 fn end(replica: &mut Replica, of: TransactionRef, is_committed: bool) -> Result<(), Rejection> {
     let TransactionRef { producer_id, producer_epoch, number, .. } = of;
-    let end = EndTransaction { producer_id, producer_epoch, number, is_committed, leader_ms: 0 };
+    let end =
+        EndTransaction { producer_id, producer_epoch, number, is_committed, ..Default::default() };
     replica.command(&Command::EndTransaction(end)).map(drop)
 }
 

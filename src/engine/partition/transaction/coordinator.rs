@@ -17,7 +17,8 @@
 //! transaction that it does not know is aborted. It never forgets a committed one that a partition
 //! has not confirmed.
 //!
-//! [`Write`] does the first two steps together.
+//! [`Write`] does the first two steps together. In a switchover, the coordinators of the standby
+//! [`Adopt`] the ids of the primary.
 //!
 //! # Invariants
 //! * A transaction begins only after all partitions know the outcome of the previous one with the
@@ -32,7 +33,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::{Message, Oneof};
-use quipu_protocol::proto::internal::{self, Coordinated, TransactionEnd};
+use quipu_protocol::proto::internal::{self, Coordinated, ResultRef, TransactionEnd};
 use quipu_protocol::types::Id;
 
 use crate::partition::error::Rejection;
@@ -52,6 +53,8 @@ const IDS_KEPT: usize = 50_000;
 const IDS_MAX: usize = 100_000;
 /// Maximum number of ids of one user, while a coordinator has more than [`IDS_KEPT`] ids.
 const IDS_OF_USER_MAX: usize = IDS_MAX / 20;
+/// Size after which an [`Adopt`] takes no further id.
+const EXPORT_BYTES: usize = if cfg!(test) { 100 } else { 512 << 10 };
 
 /// A client's producer.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -65,7 +68,7 @@ pub struct ProducerEpoch {
 /// A command to a coordinator.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Coordinate {
-    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 9")]
     pub step: Option<Step>,
     /// An unused producer id for [`Start`] and [`Write`], if the transactional id may need one.
     ///
@@ -92,6 +95,9 @@ pub enum Step {
     Confirm(Confirm),
     #[prost(message, tag = "6")]
     Write(Write),
+    /// From level 4.
+    #[prost(message, tag = "9")]
+    Adopt(Adopt),
 }
 
 /// Begins a new epoch of a transactional id. Aborts its open transaction.
@@ -160,6 +166,9 @@ pub struct Finish {
     /// A checksum of the records and offsets of a numbered [`Write`], or 0. From level 4.
     #[prost(uint32, tag = "7")]
     pub content_crc: u32,
+    /// See [`TransactionEnd::results`]. From level 4.
+    #[prost(message, repeated, tag = "8")]
+    pub results: Vec<ResultRef>,
 }
 
 /// Returns the outcome of a transaction to a partition in which it is open.
@@ -206,6 +215,15 @@ pub struct Write {
     pub log_ids: Vec<Id>,
     #[prost(uint64, tag = "5")]
     pub timeout_ms: u64,
+}
+
+/// Continues ids of the other cluster of a pair. Known ids stay as they are, so that a delayed
+/// command cannot take back a number or an epoch.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Adopt {
+    /// Their `active_ms` is relative to the log time, which differs between logs.
+    #[prost(message, repeated, tag = "1")]
+    ids: Vec<TransactionalId>,
 }
 
 /// The state of the last transaction of an id.
@@ -264,6 +282,9 @@ pub(crate) struct TransactionalId {
     /// [`Finish::content_crc`] of the last call.
     #[prost(uint32, tag = "15")]
     content_crc: u32,
+    /// [`Finish::results`] of the last transaction, until all partitions have confirmed its end.
+    #[prost(message, repeated, tag = "16")]
+    results: Vec<ResultRef>,
 }
 
 impl TransactionalId {
@@ -319,6 +340,7 @@ impl TransactionalId {
         self.last = self.producer;
         self.set_status(Status::Open);
         self.log_ids = Vec::new();
+        self.results = Vec::new();
         self.add(log_ids);
         self.begin_ms = wall_ms;
     }
@@ -339,6 +361,7 @@ impl TransactionalId {
             number: self.number,
             is_committed: self.status() == Status::Committed,
             log_ids: self.log_ids.clone(),
+            results: self.results.clone(),
         }
     }
 
@@ -385,6 +408,10 @@ impl Coordinator {
         let Coordinate { step, new_producer_id, wall_ms } = command;
         let Some(step) = step else { return Err(Rejection::NoTransaction) };
         let name = match step {
+            Step::Adopt(adopt) => {
+                self.adopt(adopt, now_ms);
+                return Ok(Coordinated::default());
+            }
             Step::Start(Start { id, .. }) | Step::Write(Write { id, .. }) => Some(id.clone()),
             Step::Join(Join { producer, .. }) | Step::Finish(Finish { producer, .. }) => {
                 self.by_producer.get(&producer.producer_id).cloned()
@@ -408,6 +435,7 @@ impl Coordinator {
             Step::Finish(finish) => finish_transaction(finish, id.as_mut()),
             Step::Ask(ask) => Ok(answer(ask, id.as_mut())),
             Step::Confirm(confirm) => Ok(note_confirmed(confirm, id.as_mut())),
+            Step::Adopt(_) => unreachable!("the step has no single id"),
         }?;
         if let Some(id) = id {
             if let Some(before) = known {
@@ -419,6 +447,40 @@ impl Coordinator {
             self.remove(&name);
         }
         Ok(result)
+    }
+
+    /// Returns a page of the ids from the name `from` on, for a cluster that has copied the seals
+    /// of all partitions, and the first name of the next page. Omits the names with a prefix.
+    pub(crate) fn export(&self, from: &str, omitted: &str, now_ms: i64) -> (Adopt, Option<String>) {
+        let mut page = Adopt::default();
+        let mut bytes = 0;
+        for (name, id) in self.by_name.range(from.to_owned()..) {
+            if name.starts_with(omitted) {
+                continue;
+            }
+            if bytes > EXPORT_BYTES {
+                return (page, Some(name.clone()));
+            }
+            // A partition is sealed only once it has the outcomes of all its transactions. So one
+            // that is still open here has stored nothing, and can store nothing.
+            let mut id = TransactionalId { log_ids: Vec::new(), results: Vec::new(), ..id.clone() };
+            if id.status() == Status::Open {
+                id.set_status(Status::Expired);
+            }
+            id.active_ms = id.active_ms.saturating_sub(now_ms);
+            bytes += id.encoded_len();
+            page.ids.push(id);
+        }
+        (page, None)
+    }
+
+    fn adopt(&mut self, adopt: &Adopt, now_ms: i64) {
+        for id in &adopt.ids {
+            if !self.by_name.contains_key(&id.name) {
+                let active_ms = now_ms.saturating_add(id.active_ms);
+                self.put(TransactionalId { active_ms, ..id.clone() });
+            }
+        }
     }
 
     /// Fails unless the coordinator has room for the new id of a step.
@@ -703,6 +765,7 @@ fn finish_transaction(
             id.offsets.clone_from(&finish.offsets);
             id.batches_crc = finish.batches_crc;
             id.content_crc = finish.content_crc;
+            id.results.clone_from(&finish.results);
         }
         (Status::Open | Status::Expired, false) => id.set_status(Status::Aborted),
         // The client retries the command.
@@ -753,6 +816,9 @@ fn note_confirmed(confirm: &Confirm, id: Option<&mut TransactionalId>) -> Coordi
     // An open transaction has no outcome that a partition could confirm.
     if id.status() != Status::Open {
         id.log_ids.retain(|log| !confirm.log_ids.contains(log));
+    }
+    if id.is_confirmed() {
+        id.results = Vec::new();
     }
     Coordinated::default()
 }

@@ -24,7 +24,9 @@ pub(super) mod coordinator;
 pub(super) mod outcomes;
 
 use prost::Message;
-use quipu_protocol::proto::internal::{TransactionRef, TransactionalId};
+use quipu_protocol::proto::internal::{
+    ResultRef, TransactionPart, TransactionRef, TransactionalId,
+};
 use quipu_protocol::types::Level;
 
 use super::command::{GroupId, OffsetCommit, Reply};
@@ -72,7 +74,7 @@ pub struct HoldRecords {
 }
 
 /// Ends a transaction in the partition.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct EndTransaction {
     #[prost(uint64, tag = "1")]
     pub producer_id: u64,
@@ -86,6 +88,16 @@ pub struct EndTransaction {
     /// Monotonic time of the leader, which sets it.
     #[prost(uint64, tag = "5")]
     pub leader_ms: u64,
+    /// The records of a commit that also advances a group, for a standby: see
+    /// [`super::mirror::provisional`]. From level 4, like the next two fields.
+    #[prost(message, repeated, tag = "6")]
+    pub results: Vec<ResultRef>,
+    /// True if the other partitions of the transaction name only this one.
+    #[prost(bool, tag = "7")]
+    pub is_witness: bool,
+    /// True if `results` names only the partition that has the whole list.
+    #[prost(bool, tag = "8")]
+    pub names_witness: bool,
 }
 
 impl EndTransaction {
@@ -106,10 +118,10 @@ pub struct OpenTransaction {
     pub first_offset: Option<u64>,
     /// The offsets to commit with the transaction, at most one for each group.
     #[prost(message, repeated, tag = "3")]
-    offsets: Vec<OffsetCommit>,
+    pub(super) offsets: Vec<OffsetCommit>,
     /// The records of queues to finish with the transaction.
     #[prost(message, repeated, tag = "4")]
-    records: Vec<SettleRecords>,
+    pub(super) records: Vec<SettleRecords>,
     /// The groups whose held offset moves them back.
     #[prost(message, repeated, tag = "5")]
     rewound: Vec<GroupId>,
@@ -161,6 +173,17 @@ impl State {
         self.coordinator.unfinished()
     }
 
+    /// Describes the open transaction of a producer, and those that a mirror has copied.
+    pub fn transaction_part(&self, producer_id: u64) -> TransactionPart {
+        let open = self.producers.transaction(producer_id);
+        TransactionPart {
+            error: None,
+            first_offset: open.and_then(|open| open.first_offset),
+            has_input: open.is_some_and(|it| !it.offsets.is_empty() || !it.records.is_empty()),
+            copied: self.copied_partition(),
+        }
+    }
+
     pub(super) fn begin_transaction(&mut self, id: &TransactionRef) -> Result<Reply, Rejection> {
         self.producers.check_begin(id)?;
         self.producers.begin(id, self.time.now_ms).refuses_records = false;
@@ -170,7 +193,7 @@ impl State {
     /// Returns the level to which the checkpoint of this state belongs. A new field belongs to a
     /// new level if it is set.
     pub(super) fn level(&self) -> Level {
-        if self.groups.iter().any(|(_, group)| group.is_of_link) {
+        if !self.provisional.is_empty() || self.groups.iter().any(|(_, group)| group.is_of_link) {
             return Level::SECOND;
         }
         self.mirror().map_or(Level::FIRST, |mirror| mirror.state().level())

@@ -669,7 +669,9 @@ type FailoverResponse struct {
 	// Absent if it is unknown.
 	CopiedUntilMs *int64 `protobuf:"varint,3,opt,name=copied_until_ms,json=copiedUntilMs,proto3,oneof" json:"copied_until_ms,omitempty"`
 	// The differences between the clusters with which applications could fail after the failover.
-	Differences   []*Finding `protobuf:"bytes,4,rep,name=differences,proto3" json:"differences,omitempty"`
+	Differences []*Finding `protobuf:"bytes,4,rep,name=differences,proto3" json:"differences,omitempty"`
+	// Up to 1,000 cases of work that is repeated, because its results have not reached this cluster.
+	RepeatedWork  []*RepeatedWork `protobuf:"bytes,30,rep,name=repeated_work,json=repeatedWork,proto3" json:"repeated_work,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -732,6 +734,78 @@ func (x *FailoverResponse) GetDifferences() []*Finding {
 	return nil
 }
 
+func (x *FailoverResponse) GetRepeatedWork() []*RepeatedWork {
+	if x != nil {
+		return x.RepeatedWork
+	}
+	return nil
+}
+
+// Records that a group or a queue receives again after a takeover. It has processed them in
+// transactions whose results were not copied.
+type RepeatedWork struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the group or queue.
+	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// The topic of the records.
+	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The number of records, at most.
+	Records       uint64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RepeatedWork) Reset() {
+	*x = RepeatedWork{}
+	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RepeatedWork) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RepeatedWork) ProtoMessage() {}
+
+func (x *RepeatedWork) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RepeatedWork.ProtoReflect.Descriptor instead.
+func (*RepeatedWork) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *RepeatedWork) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *RepeatedWork) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *RepeatedWork) GetRecords() uint64 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
 // Request of FencePrimary.
 type FencePrimaryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -743,7 +817,7 @@ type FencePrimaryRequest struct {
 
 func (x *FencePrimaryRequest) Reset() {
 	*x = FencePrimaryRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	mi := &file_quipu_v1_standby_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +829,7 @@ func (x *FencePrimaryRequest) String() string {
 func (*FencePrimaryRequest) ProtoMessage() {}
 
 func (x *FencePrimaryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[7]
+	mi := &file_quipu_v1_standby_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +842,7 @@ func (x *FencePrimaryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FencePrimaryRequest.ProtoReflect.Descriptor instead.
 func (*FencePrimaryRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{7}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *FencePrimaryRequest) GetValidateOnly() bool {
@@ -787,7 +861,7 @@ type FencePrimaryResponse struct {
 
 func (x *FencePrimaryResponse) Reset() {
 	*x = FencePrimaryResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[8]
+	mi := &file_quipu_v1_standby_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -799,7 +873,7 @@ func (x *FencePrimaryResponse) String() string {
 func (*FencePrimaryResponse) ProtoMessage() {}
 
 func (x *FencePrimaryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[8]
+	mi := &file_quipu_v1_standby_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -812,7 +886,7 @@ func (x *FencePrimaryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FencePrimaryResponse.ProtoReflect.Descriptor instead.
 func (*FencePrimaryResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{8}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{9}
 }
 
 // Request of ResyncStandby.
@@ -824,7 +898,7 @@ type ResyncStandbyRequest struct {
 
 func (x *ResyncStandbyRequest) Reset() {
 	*x = ResyncStandbyRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[9]
+	mi := &file_quipu_v1_standby_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -836,7 +910,7 @@ func (x *ResyncStandbyRequest) String() string {
 func (*ResyncStandbyRequest) ProtoMessage() {}
 
 func (x *ResyncStandbyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[9]
+	mi := &file_quipu_v1_standby_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -849,7 +923,7 @@ func (x *ResyncStandbyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResyncStandbyRequest.ProtoReflect.Descriptor instead.
 func (*ResyncStandbyRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{9}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{10}
 }
 
 // Response of ResyncStandby.
@@ -861,7 +935,7 @@ type ResyncStandbyResponse struct {
 
 func (x *ResyncStandbyResponse) Reset() {
 	*x = ResyncStandbyResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[10]
+	mi := &file_quipu_v1_standby_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -873,7 +947,7 @@ func (x *ResyncStandbyResponse) String() string {
 func (*ResyncStandbyResponse) ProtoMessage() {}
 
 func (x *ResyncStandbyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[10]
+	mi := &file_quipu_v1_standby_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -886,7 +960,7 @@ func (x *ResyncStandbyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResyncStandbyResponse.ProtoReflect.Descriptor instead.
 func (*ResyncStandbyResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{11}
 }
 
 // Request of DetachStandby.
@@ -898,7 +972,7 @@ type DetachStandbyRequest struct {
 
 func (x *DetachStandbyRequest) Reset() {
 	*x = DetachStandbyRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[11]
+	mi := &file_quipu_v1_standby_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -910,7 +984,7 @@ func (x *DetachStandbyRequest) String() string {
 func (*DetachStandbyRequest) ProtoMessage() {}
 
 func (x *DetachStandbyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[11]
+	mi := &file_quipu_v1_standby_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -923,19 +997,21 @@ func (x *DetachStandbyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachStandbyRequest.ProtoReflect.Descriptor instead.
 func (*DetachStandbyRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{12}
 }
 
 // Response of DetachStandby.
 type DetachStandbyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In a standby, as in the response of Failover.
+	RepeatedWork  []*RepeatedWork `protobuf:"bytes,30,rep,name=repeated_work,json=repeatedWork,proto3" json:"repeated_work,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DetachStandbyResponse) Reset() {
 	*x = DetachStandbyResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[12]
+	mi := &file_quipu_v1_standby_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +1023,7 @@ func (x *DetachStandbyResponse) String() string {
 func (*DetachStandbyResponse) ProtoMessage() {}
 
 func (x *DetachStandbyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[12]
+	mi := &file_quipu_v1_standby_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +1036,14 @@ func (x *DetachStandbyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DetachStandbyResponse.ProtoReflect.Descriptor instead.
 func (*DetachStandbyResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *DetachStandbyResponse) GetRepeatedWork() []*RepeatedWork {
+	if x != nil {
+		return x.RepeatedWork
+	}
+	return nil
 }
 
 // Request of ListDiverged.
@@ -974,7 +1057,7 @@ type ListDivergedRequest struct {
 
 func (x *ListDivergedRequest) Reset() {
 	*x = ListDivergedRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[13]
+	mi := &file_quipu_v1_standby_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -986,7 +1069,7 @@ func (x *ListDivergedRequest) String() string {
 func (*ListDivergedRequest) ProtoMessage() {}
 
 func (x *ListDivergedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[13]
+	mi := &file_quipu_v1_standby_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -999,7 +1082,7 @@ func (x *ListDivergedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDivergedRequest.ProtoReflect.Descriptor instead.
 func (*ListDivergedRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListDivergedRequest) GetPageToken() string {
@@ -1039,7 +1122,7 @@ type DivergedTopic struct {
 
 func (x *DivergedTopic) Reset() {
 	*x = DivergedTopic{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[14]
+	mi := &file_quipu_v1_standby_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1134,7 @@ func (x *DivergedTopic) String() string {
 func (*DivergedTopic) ProtoMessage() {}
 
 func (x *DivergedTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[14]
+	mi := &file_quipu_v1_standby_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1147,7 @@ func (x *DivergedTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedTopic.ProtoReflect.Descriptor instead.
 func (*DivergedTopic) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DivergedTopic) GetName() string {
@@ -1150,7 +1233,7 @@ type ListDivergedResponse struct {
 
 func (x *ListDivergedResponse) Reset() {
 	*x = ListDivergedResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[15]
+	mi := &file_quipu_v1_standby_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1162,7 +1245,7 @@ func (x *ListDivergedResponse) String() string {
 func (*ListDivergedResponse) ProtoMessage() {}
 
 func (x *ListDivergedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[15]
+	mi := &file_quipu_v1_standby_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1175,7 +1258,7 @@ func (x *ListDivergedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDivergedResponse.ProtoReflect.Descriptor instead.
 func (*ListDivergedResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListDivergedResponse) GetTopics() []*DivergedTopic {
@@ -1210,7 +1293,7 @@ type ResendDivergedRequest struct {
 
 func (x *ResendDivergedRequest) Reset() {
 	*x = ResendDivergedRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[16]
+	mi := &file_quipu_v1_standby_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1305,7 @@ func (x *ResendDivergedRequest) String() string {
 func (*ResendDivergedRequest) ProtoMessage() {}
 
 func (x *ResendDivergedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[16]
+	mi := &file_quipu_v1_standby_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1318,7 @@ func (x *ResendDivergedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResendDivergedRequest.ProtoReflect.Descriptor instead.
 func (*ResendDivergedRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ResendDivergedRequest) GetTopic() string {
@@ -1279,7 +1362,7 @@ type ResendDivergedResponse struct {
 
 func (x *ResendDivergedResponse) Reset() {
 	*x = ResendDivergedResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[17]
+	mi := &file_quipu_v1_standby_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1374,7 @@ func (x *ResendDivergedResponse) String() string {
 func (*ResendDivergedResponse) ProtoMessage() {}
 
 func (x *ResendDivergedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[17]
+	mi := &file_quipu_v1_standby_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1387,7 @@ func (x *ResendDivergedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResendDivergedResponse.ProtoReflect.Descriptor instead.
 func (*ResendDivergedResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ResendDivergedResponse) GetRecords() uint64 {
@@ -1332,7 +1415,7 @@ type WatchPeerRequest struct {
 
 func (x *WatchPeerRequest) Reset() {
 	*x = WatchPeerRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[18]
+	mi := &file_quipu_v1_standby_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1344,7 +1427,7 @@ func (x *WatchPeerRequest) String() string {
 func (*WatchPeerRequest) ProtoMessage() {}
 
 func (x *WatchPeerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[18]
+	mi := &file_quipu_v1_standby_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1357,7 +1440,7 @@ func (x *WatchPeerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPeerRequest.ProtoReflect.Descriptor instead.
 func (*WatchPeerRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WatchPeerRequest) GetKnown() *ClusterStatus {
@@ -1378,7 +1461,7 @@ type WatchPeerResponse struct {
 
 func (x *WatchPeerResponse) Reset() {
 	*x = WatchPeerResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[19]
+	mi := &file_quipu_v1_standby_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1390,7 +1473,7 @@ func (x *WatchPeerResponse) String() string {
 func (*WatchPeerResponse) ProtoMessage() {}
 
 func (x *WatchPeerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[19]
+	mi := &file_quipu_v1_standby_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1403,7 +1486,7 @@ func (x *WatchPeerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchPeerResponse.ProtoReflect.Descriptor instead.
 func (*WatchPeerResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WatchPeerResponse) GetStatus() *ClusterStatus {
@@ -1428,7 +1511,7 @@ type GetDefinitionsRequest struct {
 
 func (x *GetDefinitionsRequest) Reset() {
 	*x = GetDefinitionsRequest{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[20]
+	mi := &file_quipu_v1_standby_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1440,7 +1523,7 @@ func (x *GetDefinitionsRequest) String() string {
 func (*GetDefinitionsRequest) ProtoMessage() {}
 
 func (x *GetDefinitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[20]
+	mi := &file_quipu_v1_standby_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1453,7 +1536,7 @@ func (x *GetDefinitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDefinitionsRequest.ProtoReflect.Descriptor instead.
 func (*GetDefinitionsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetDefinitionsRequest) GetClusterId() string {
@@ -1495,7 +1578,7 @@ type GetDefinitionsResponse struct {
 
 func (x *GetDefinitionsResponse) Reset() {
 	*x = GetDefinitionsResponse{}
-	mi := &file_quipu_v1_standby_proto_msgTypes[21]
+	mi := &file_quipu_v1_standby_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1507,7 +1590,7 @@ func (x *GetDefinitionsResponse) String() string {
 func (*GetDefinitionsResponse) ProtoMessage() {}
 
 func (x *GetDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_standby_proto_msgTypes[21]
+	mi := &file_quipu_v1_standby_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1520,7 +1603,7 @@ func (x *GetDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*GetDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetDefinitionsResponse) GetPart() []byte {
@@ -1549,6 +1632,116 @@ func (x *GetDefinitionsResponse) GetBaseDigest() []byte {
 		return x.BaseDigest
 	}
 	return nil
+}
+
+// Request of GetWriters.
+type GetWritersRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The index of a coordinator of transactions, from 0 to 15.
+	Coordinator uint32 `protobuf:"varint,1,opt,name=coordinator,proto3" json:"coordinator,omitempty"`
+	// The `next_page_token` of the previous response.
+	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetWritersRequest) Reset() {
+	*x = GetWritersRequest{}
+	mi := &file_quipu_v1_standby_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetWritersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetWritersRequest) ProtoMessage() {}
+
+func (x *GetWritersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_standby_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetWritersRequest.ProtoReflect.Descriptor instead.
+func (*GetWritersRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *GetWritersRequest) GetCoordinator() uint32 {
+	if x != nil {
+		return x.Coordinator
+	}
+	return 0
+}
+
+func (x *GetWritersRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// Response of GetWriters.
+type GetWritersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The writers of this page, opaque to other programs. Empty if there are none.
+	Writers []byte `protobuf:"bytes,1,opt,name=writers,proto3" json:"writers,omitempty"`
+	// The token for the next page. Empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetWritersResponse) Reset() {
+	*x = GetWritersResponse{}
+	mi := &file_quipu_v1_standby_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetWritersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetWritersResponse) ProtoMessage() {}
+
+func (x *GetWritersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_standby_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetWritersResponse.ProtoReflect.Descriptor instead.
+func (*GetWritersResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_standby_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *GetWritersResponse) GetWriters() []byte {
+	if x != nil {
+		return x.Writers
+	}
+	return nil
+}
+
+func (x *GetWritersResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
 }
 
 var File_quipu_v1_standby_proto protoreflect.FileDescriptor
@@ -1608,20 +1801,26 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\x0fFailoverRequest\x12\x1d\n" +
 	"\n" +
 	"is_partial\x18\x01 \x01(\bR\tisPartial\x12#\n" +
-	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"\xf2\x01\n" +
+	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"\xaf\x02\n" +
 	"\x10FailoverResponse\x129\n" +
 	"\x06before\x18\x01 \x01(\v2!.quipu.v1.DescribeStandbyResponseR\x06before\x12-\n" +
 	"\x12aborted_partitions\x18\x02 \x03(\tR\x11abortedPartitions\x12+\n" +
 	"\x0fcopied_until_ms\x18\x03 \x01(\x03H\x00R\rcopiedUntilMs\x88\x01\x01\x123\n" +
-	"\vdifferences\x18\x04 \x03(\v2\x11.quipu.v1.FindingR\vdifferencesB\x12\n" +
-	"\x10_copied_until_ms\":\n" +
+	"\vdifferences\x18\x04 \x03(\v2\x11.quipu.v1.FindingR\vdifferences\x12;\n" +
+	"\rrepeated_work\x18\x1e \x03(\v2\x16.quipu.v1.RepeatedWorkR\frepeatedWorkB\x12\n" +
+	"\x10_copied_until_ms\"T\n" +
+	"\fRepeatedWork\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x18\n" +
+	"\arecords\x18\x03 \x01(\x04R\arecords\":\n" +
 	"\x13FencePrimaryRequest\x12#\n" +
 	"\rvalidate_only\x18\x01 \x01(\bR\fvalidateOnly\"\x16\n" +
 	"\x14FencePrimaryResponse\"\x16\n" +
 	"\x14ResyncStandbyRequest\"\x17\n" +
 	"\x15ResyncStandbyResponse\"\x16\n" +
-	"\x14DetachStandbyRequest\"\x17\n" +
-	"\x15DetachStandbyResponse\"4\n" +
+	"\x14DetachStandbyRequest\"T\n" +
+	"\x15DetachStandbyResponse\x12;\n" +
+	"\rrepeated_work\x18\x1e \x03(\v2\x16.quipu.v1.RepeatedWorkR\frepeatedWork\"4\n" +
 	"\x13ListDivergedRequest\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\"\xed\x02\n" +
@@ -1670,7 +1869,14 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\x06digest\x18\x03 \x01(\fR\x06digest\x12$\n" +
 	"\vbase_digest\x18\x04 \x01(\fH\x00R\n" +
 	"baseDigest\x88\x01\x01B\x0e\n" +
-	"\f_base_digest*x\n" +
+	"\f_base_digest\"T\n" +
+	"\x11GetWritersRequest\x12 \n" +
+	"\vcoordinator\x18\x01 \x01(\rR\vcoordinator\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"V\n" +
+	"\x12GetWritersResponse\x12\x18\n" +
+	"\awriters\x18\x01 \x01(\fR\awriters\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*x\n" +
 	"\vClusterRole\x12\x1c\n" +
 	"\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14CLUSTER_ROLE_PRIMARY\x10\x01\x12\x17\n" +
@@ -1690,10 +1896,12 @@ const file_quipu_v1_standby_proto_rawDesc = "" +
 	"\rResyncStandby\x12\x1e.quipu.v1.ResyncStandbyRequest\x1a\x1f.quipu.v1.ResyncStandbyResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x02\x12X\n" +
 	"\rDetachStandby\x12\x1e.quipu.v1.DetachStandbyRequest\x1a\x1f.quipu.v1.DetachStandbyResponse\"\x06\x9a\xb7\x18\x02(\x01\x12X\n" +
 	"\fListDiverged\x12\x1d.quipu.v1.ListDivergedRequest\x1a\x1e.quipu.v1.ListDivergedResponse\"\t\x9a\xb7\x18\x02@\x01\x90\x02\x01\x12^\n" +
-	"\x0eResendDiverged\x12\x1f.quipu.v1.ResendDivergedRequest\x1a .quipu.v1.ResendDivergedResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x022\xc0\x01\n" +
+	"\x0eResendDiverged\x12\x1f.quipu.v1.ResendDivergedRequest\x1a .quipu.v1.ResendDivergedResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x022\x94\x02\n" +
 	"\vPairService\x12O\n" +
 	"\tWatchPeer\x12\x1a.quipu.v1.WatchPeerRequest\x1a\x1b.quipu.v1.WatchPeerResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x01\x12`\n" +
-	"\x0eGetDefinitions\x12\x1f.quipu.v1.GetDefinitionsRequest\x1a .quipu.v1.GetDefinitionsResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x020\x01B!\n" +
+	"\x0eGetDefinitions\x12\x1f.quipu.v1.GetDefinitionsRequest\x1a .quipu.v1.GetDefinitionsResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x020\x01\x12R\n" +
+	"\n" +
+	"GetWriters\x12\x1b.quipu.v1.GetWritersRequest\x1a\x1c.quipu.v1.GetWritersResponse\"\t\x9a\xb7\x18\x02(\x01\x90\x02\x01B!\n" +
 	"\vio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3"
 
 var (
@@ -1709,7 +1917,7 @@ func file_quipu_v1_standby_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_standby_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quipu_v1_standby_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_quipu_v1_standby_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_quipu_v1_standby_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: quipu.v1.ClusterRole
 	(StandbyState)(0),               // 1: quipu.v1.StandbyState
@@ -1720,61 +1928,68 @@ var file_quipu_v1_standby_proto_goTypes = []any{
 	(*SwitchoverResponse)(nil),      // 6: quipu.v1.SwitchoverResponse
 	(*FailoverRequest)(nil),         // 7: quipu.v1.FailoverRequest
 	(*FailoverResponse)(nil),        // 8: quipu.v1.FailoverResponse
-	(*FencePrimaryRequest)(nil),     // 9: quipu.v1.FencePrimaryRequest
-	(*FencePrimaryResponse)(nil),    // 10: quipu.v1.FencePrimaryResponse
-	(*ResyncStandbyRequest)(nil),    // 11: quipu.v1.ResyncStandbyRequest
-	(*ResyncStandbyResponse)(nil),   // 12: quipu.v1.ResyncStandbyResponse
-	(*DetachStandbyRequest)(nil),    // 13: quipu.v1.DetachStandbyRequest
-	(*DetachStandbyResponse)(nil),   // 14: quipu.v1.DetachStandbyResponse
-	(*ListDivergedRequest)(nil),     // 15: quipu.v1.ListDivergedRequest
-	(*DivergedTopic)(nil),           // 16: quipu.v1.DivergedTopic
-	(*ListDivergedResponse)(nil),    // 17: quipu.v1.ListDivergedResponse
-	(*ResendDivergedRequest)(nil),   // 18: quipu.v1.ResendDivergedRequest
-	(*ResendDivergedResponse)(nil),  // 19: quipu.v1.ResendDivergedResponse
-	(*WatchPeerRequest)(nil),        // 20: quipu.v1.WatchPeerRequest
-	(*WatchPeerResponse)(nil),       // 21: quipu.v1.WatchPeerResponse
-	(*GetDefinitionsRequest)(nil),   // 22: quipu.v1.GetDefinitionsRequest
-	(*GetDefinitionsResponse)(nil),  // 23: quipu.v1.GetDefinitionsResponse
-	nil,                             // 24: quipu.v1.ClusterStatus.SettingsEntry
-	(*Finding)(nil),                 // 25: quipu.v1.Finding
+	(*RepeatedWork)(nil),            // 9: quipu.v1.RepeatedWork
+	(*FencePrimaryRequest)(nil),     // 10: quipu.v1.FencePrimaryRequest
+	(*FencePrimaryResponse)(nil),    // 11: quipu.v1.FencePrimaryResponse
+	(*ResyncStandbyRequest)(nil),    // 12: quipu.v1.ResyncStandbyRequest
+	(*ResyncStandbyResponse)(nil),   // 13: quipu.v1.ResyncStandbyResponse
+	(*DetachStandbyRequest)(nil),    // 14: quipu.v1.DetachStandbyRequest
+	(*DetachStandbyResponse)(nil),   // 15: quipu.v1.DetachStandbyResponse
+	(*ListDivergedRequest)(nil),     // 16: quipu.v1.ListDivergedRequest
+	(*DivergedTopic)(nil),           // 17: quipu.v1.DivergedTopic
+	(*ListDivergedResponse)(nil),    // 18: quipu.v1.ListDivergedResponse
+	(*ResendDivergedRequest)(nil),   // 19: quipu.v1.ResendDivergedRequest
+	(*ResendDivergedResponse)(nil),  // 20: quipu.v1.ResendDivergedResponse
+	(*WatchPeerRequest)(nil),        // 21: quipu.v1.WatchPeerRequest
+	(*WatchPeerResponse)(nil),       // 22: quipu.v1.WatchPeerResponse
+	(*GetDefinitionsRequest)(nil),   // 23: quipu.v1.GetDefinitionsRequest
+	(*GetDefinitionsResponse)(nil),  // 24: quipu.v1.GetDefinitionsResponse
+	(*GetWritersRequest)(nil),       // 25: quipu.v1.GetWritersRequest
+	(*GetWritersResponse)(nil),      // 26: quipu.v1.GetWritersResponse
+	nil,                             // 27: quipu.v1.ClusterStatus.SettingsEntry
+	(*Finding)(nil),                 // 28: quipu.v1.Finding
 }
 var file_quipu_v1_standby_proto_depIdxs = []int32{
 	0,  // 0: quipu.v1.ClusterStatus.role:type_name -> quipu.v1.ClusterRole
-	24, // 1: quipu.v1.ClusterStatus.settings:type_name -> quipu.v1.ClusterStatus.SettingsEntry
+	27, // 1: quipu.v1.ClusterStatus.settings:type_name -> quipu.v1.ClusterStatus.SettingsEntry
 	2,  // 2: quipu.v1.DescribeStandbyResponse.cluster:type_name -> quipu.v1.ClusterStatus
 	2,  // 3: quipu.v1.DescribeStandbyResponse.peer:type_name -> quipu.v1.ClusterStatus
 	1,  // 4: quipu.v1.DescribeStandbyResponse.state:type_name -> quipu.v1.StandbyState
-	25, // 5: quipu.v1.DescribeStandbyResponse.obstacles:type_name -> quipu.v1.Finding
+	28, // 5: quipu.v1.DescribeStandbyResponse.obstacles:type_name -> quipu.v1.Finding
 	4,  // 6: quipu.v1.FailoverResponse.before:type_name -> quipu.v1.DescribeStandbyResponse
-	25, // 7: quipu.v1.FailoverResponse.differences:type_name -> quipu.v1.Finding
-	16, // 8: quipu.v1.ListDivergedResponse.topics:type_name -> quipu.v1.DivergedTopic
-	2,  // 9: quipu.v1.WatchPeerRequest.known:type_name -> quipu.v1.ClusterStatus
-	2,  // 10: quipu.v1.WatchPeerResponse.status:type_name -> quipu.v1.ClusterStatus
-	3,  // 11: quipu.v1.StandbyService.DescribeStandby:input_type -> quipu.v1.DescribeStandbyRequest
-	5,  // 12: quipu.v1.StandbyService.Switchover:input_type -> quipu.v1.SwitchoverRequest
-	7,  // 13: quipu.v1.StandbyService.Failover:input_type -> quipu.v1.FailoverRequest
-	9,  // 14: quipu.v1.StandbyService.FencePrimary:input_type -> quipu.v1.FencePrimaryRequest
-	11, // 15: quipu.v1.StandbyService.ResyncStandby:input_type -> quipu.v1.ResyncStandbyRequest
-	13, // 16: quipu.v1.StandbyService.DetachStandby:input_type -> quipu.v1.DetachStandbyRequest
-	15, // 17: quipu.v1.StandbyService.ListDiverged:input_type -> quipu.v1.ListDivergedRequest
-	18, // 18: quipu.v1.StandbyService.ResendDiverged:input_type -> quipu.v1.ResendDivergedRequest
-	20, // 19: quipu.v1.PairService.WatchPeer:input_type -> quipu.v1.WatchPeerRequest
-	22, // 20: quipu.v1.PairService.GetDefinitions:input_type -> quipu.v1.GetDefinitionsRequest
-	4,  // 21: quipu.v1.StandbyService.DescribeStandby:output_type -> quipu.v1.DescribeStandbyResponse
-	6,  // 22: quipu.v1.StandbyService.Switchover:output_type -> quipu.v1.SwitchoverResponse
-	8,  // 23: quipu.v1.StandbyService.Failover:output_type -> quipu.v1.FailoverResponse
-	10, // 24: quipu.v1.StandbyService.FencePrimary:output_type -> quipu.v1.FencePrimaryResponse
-	12, // 25: quipu.v1.StandbyService.ResyncStandby:output_type -> quipu.v1.ResyncStandbyResponse
-	14, // 26: quipu.v1.StandbyService.DetachStandby:output_type -> quipu.v1.DetachStandbyResponse
-	17, // 27: quipu.v1.StandbyService.ListDiverged:output_type -> quipu.v1.ListDivergedResponse
-	19, // 28: quipu.v1.StandbyService.ResendDiverged:output_type -> quipu.v1.ResendDivergedResponse
-	21, // 29: quipu.v1.PairService.WatchPeer:output_type -> quipu.v1.WatchPeerResponse
-	23, // 30: quipu.v1.PairService.GetDefinitions:output_type -> quipu.v1.GetDefinitionsResponse
-	21, // [21:31] is the sub-list for method output_type
-	11, // [11:21] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	28, // 7: quipu.v1.FailoverResponse.differences:type_name -> quipu.v1.Finding
+	9,  // 8: quipu.v1.FailoverResponse.repeated_work:type_name -> quipu.v1.RepeatedWork
+	9,  // 9: quipu.v1.DetachStandbyResponse.repeated_work:type_name -> quipu.v1.RepeatedWork
+	17, // 10: quipu.v1.ListDivergedResponse.topics:type_name -> quipu.v1.DivergedTopic
+	2,  // 11: quipu.v1.WatchPeerRequest.known:type_name -> quipu.v1.ClusterStatus
+	2,  // 12: quipu.v1.WatchPeerResponse.status:type_name -> quipu.v1.ClusterStatus
+	3,  // 13: quipu.v1.StandbyService.DescribeStandby:input_type -> quipu.v1.DescribeStandbyRequest
+	5,  // 14: quipu.v1.StandbyService.Switchover:input_type -> quipu.v1.SwitchoverRequest
+	7,  // 15: quipu.v1.StandbyService.Failover:input_type -> quipu.v1.FailoverRequest
+	10, // 16: quipu.v1.StandbyService.FencePrimary:input_type -> quipu.v1.FencePrimaryRequest
+	12, // 17: quipu.v1.StandbyService.ResyncStandby:input_type -> quipu.v1.ResyncStandbyRequest
+	14, // 18: quipu.v1.StandbyService.DetachStandby:input_type -> quipu.v1.DetachStandbyRequest
+	16, // 19: quipu.v1.StandbyService.ListDiverged:input_type -> quipu.v1.ListDivergedRequest
+	19, // 20: quipu.v1.StandbyService.ResendDiverged:input_type -> quipu.v1.ResendDivergedRequest
+	21, // 21: quipu.v1.PairService.WatchPeer:input_type -> quipu.v1.WatchPeerRequest
+	23, // 22: quipu.v1.PairService.GetDefinitions:input_type -> quipu.v1.GetDefinitionsRequest
+	25, // 23: quipu.v1.PairService.GetWriters:input_type -> quipu.v1.GetWritersRequest
+	4,  // 24: quipu.v1.StandbyService.DescribeStandby:output_type -> quipu.v1.DescribeStandbyResponse
+	6,  // 25: quipu.v1.StandbyService.Switchover:output_type -> quipu.v1.SwitchoverResponse
+	8,  // 26: quipu.v1.StandbyService.Failover:output_type -> quipu.v1.FailoverResponse
+	11, // 27: quipu.v1.StandbyService.FencePrimary:output_type -> quipu.v1.FencePrimaryResponse
+	13, // 28: quipu.v1.StandbyService.ResyncStandby:output_type -> quipu.v1.ResyncStandbyResponse
+	15, // 29: quipu.v1.StandbyService.DetachStandby:output_type -> quipu.v1.DetachStandbyResponse
+	18, // 30: quipu.v1.StandbyService.ListDiverged:output_type -> quipu.v1.ListDivergedResponse
+	20, // 31: quipu.v1.StandbyService.ResendDiverged:output_type -> quipu.v1.ResendDivergedResponse
+	22, // 32: quipu.v1.PairService.WatchPeer:output_type -> quipu.v1.WatchPeerResponse
+	24, // 33: quipu.v1.PairService.GetDefinitions:output_type -> quipu.v1.GetDefinitionsResponse
+	26, // 34: quipu.v1.PairService.GetWriters:output_type -> quipu.v1.GetWritersResponse
+	24, // [24:35] is the sub-list for method output_type
+	13, // [13:24] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_standby_proto_init() }
@@ -1786,14 +2001,14 @@ func file_quipu_v1_standby_proto_init() {
 	file_quipu_v1_cluster_proto_init()
 	file_quipu_v1_standby_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quipu_v1_standby_proto_msgTypes[6].OneofWrappers = []any{}
-	file_quipu_v1_standby_proto_msgTypes[21].OneofWrappers = []any{}
+	file_quipu_v1_standby_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_standby_proto_rawDesc), len(file_quipu_v1_standby_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   23,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -421,6 +421,7 @@ var StandbyService_ServiceDesc = grpc.ServiceDesc{
 const (
 	PairService_WatchPeer_FullMethodName      = "/quipu.v1.PairService/WatchPeer"
 	PairService_GetDefinitions_FullMethodName = "/quipu.v1.PairService/GetDefinitions"
+	PairService_GetWriters_FullMethodName     = "/quipu.v1.PairService/GetWriters"
 )
 
 // PairServiceClient is the client API for PairService service.
@@ -434,6 +435,9 @@ type PairServiceClient interface {
 	WatchPeer(ctx context.Context, in *WatchPeerRequest, opts ...grpc.CallOption) (*WatchPeerResponse, error)
 	// Sends the topics, groups, exchanges and users of a primary to its standby.
 	GetDefinitions(ctx context.Context, in *GetDefinitionsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[GetDefinitionsResponse], error)
+	// Returns the writers and transactional ids of a sealed primary, so that its standby recognizes
+	// their retries after the switchover.
+	GetWriters(ctx context.Context, in *GetWritersRequest, opts ...grpc.CallOption) (*GetWritersResponse, error)
 }
 
 type pairServiceClient struct {
@@ -473,6 +477,16 @@ func (c *pairServiceClient) GetDefinitions(ctx context.Context, in *GetDefinitio
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type PairService_GetDefinitionsClient = grpc.ServerStreamingClient[GetDefinitionsResponse]
 
+func (c *pairServiceClient) GetWriters(ctx context.Context, in *GetWritersRequest, opts ...grpc.CallOption) (*GetWritersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetWritersResponse)
+	err := c.cc.Invoke(ctx, PairService_GetWriters_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PairServiceServer is the server API for PairService service.
 // All implementations must embed UnimplementedPairServiceServer
 // for forward compatibility.
@@ -484,6 +498,9 @@ type PairServiceServer interface {
 	WatchPeer(context.Context, *WatchPeerRequest) (*WatchPeerResponse, error)
 	// Sends the topics, groups, exchanges and users of a primary to its standby.
 	GetDefinitions(*GetDefinitionsRequest, grpc.ServerStreamingServer[GetDefinitionsResponse]) error
+	// Returns the writers and transactional ids of a sealed primary, so that its standby recognizes
+	// their retries after the switchover.
+	GetWriters(context.Context, *GetWritersRequest) (*GetWritersResponse, error)
 	mustEmbedUnimplementedPairServiceServer()
 }
 
@@ -499,6 +516,9 @@ func (UnimplementedPairServiceServer) WatchPeer(context.Context, *WatchPeerReque
 }
 func (UnimplementedPairServiceServer) GetDefinitions(*GetDefinitionsRequest, grpc.ServerStreamingServer[GetDefinitionsResponse]) error {
 	return status.Error(codes.Unimplemented, "method GetDefinitions not implemented")
+}
+func (UnimplementedPairServiceServer) GetWriters(context.Context, *GetWritersRequest) (*GetWritersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetWriters not implemented")
 }
 func (UnimplementedPairServiceServer) mustEmbedUnimplementedPairServiceServer() {}
 func (UnimplementedPairServiceServer) testEmbeddedByValue()                     {}
@@ -550,6 +570,24 @@ func _PairService_GetDefinitions_Handler(srv interface{}, stream grpc.ServerStre
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type PairService_GetDefinitionsServer = grpc.ServerStreamingServer[GetDefinitionsResponse]
 
+func _PairService_GetWriters_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetWritersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PairServiceServer).GetWriters(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: PairService_GetWriters_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PairServiceServer).GetWriters(ctx, req.(*GetWritersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // PairService_ServiceDesc is the grpc.ServiceDesc for PairService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -560,6 +598,10 @@ var PairService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "WatchPeer",
 			Handler:    _PairService_WatchPeer_Handler,
+		},
+		{
+			MethodName: "GetWriters",
+			Handler:    _PairService_GetWriters_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

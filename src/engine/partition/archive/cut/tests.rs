@@ -77,8 +77,13 @@ fn transaction(
         ..Finish::default()
     })));
     for log in logs {
-        let end =
-            EndTransaction { producer_id, producer_epoch, number, is_committed, leader_ms: 0 };
+        let end = EndTransaction {
+            producer_id,
+            producer_epoch,
+            number,
+            is_committed,
+            ..Default::default()
+        };
         entries.push(control(log, &Command::EndTransaction(end)));
         entries.push(coordinate(Step::Confirm(Confirm {
             producer_id,

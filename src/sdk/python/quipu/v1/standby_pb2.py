@@ -26,7 +26,7 @@ from quipu.v1 import access_pb2 as quipu_dot_v1_dot_access__pb2
 from quipu.v1 import cluster_pb2 as quipu_dot_v1_dot_cluster__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quipu/v1/standby.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\x1a\x16quipu/v1/cluster.proto\"\x90\x04\n\rClusterStatus\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.quipu.v1.ClusterRole\x12\x0f\n\x07pair_id\x18\x04 \x01(\t\x12\x0f\n\x07peer_id\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\x12\x11\n\ttakeovers\x18\x07 \x01(\x04\x12\x18\n\x10switchover_token\x18\x08 \x01(\t\x12\x18\n\x10switchover_epoch\x18\t \x01(\x04\x12\x12\n\nsync_count\x18\n \x01(\x04\x12\x0e\n\x06\x64igest\x18\x0b \x01(\x0c\x12\x11\n\tskips_max\x18\x0c \x01(\x04\x12\r\n\x05level\x18\r \x01(\r\x12\x17\n\x0fsupported_level\x18\x0e \x01(\r\x12\x37\n\x08settings\x18\x0f \x03(\x0b\x32%.quipu.v1.ClusterStatus.SettingsEntry\x12\x18\n\x10relies_on_bucket\x18\x10 \x01(\x08\x12\x17\n\x0f\x64iverged_topics\x18\x11 \x01(\r\x12\x19\n\x11\x66inalize_after_ms\x18\x12 \x01(\x04\x12\x12\n\nnode_count\x18\x13 \x01(\r\x12\x15\n\ris_incomplete\x18\x14 \x01(\x08\x1a/\n\rSettingsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"*\n\x16\x44\x65scribeStandbyRequest\x12\x10\n\x08is_brief\x18\x01 \x01(\x08\"\xd6\x02\n\x17\x44\x65scribeStandbyResponse\x12(\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\x12%\n\x04peer\x18\x02 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\x12\x12\n\nis_serving\x18\x03 \x01(\x08\x12%\n\x05state\x18\x04 \x01(\x0e\x32\x16.quipu.v1.StandbyState\x12$\n\tobstacles\x18\x05 \x03(\x0b\x32\x11.quipu.v1.Finding\x12\x13\n\x06lag_ms\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0blag_records\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x16\n\tsilent_ms\x18\x08 \x01(\x04H\x02\x88\x01\x01\x12\x19\n\x11incomplete_topics\x18\t \x03(\tB\t\n\x07_lag_msB\x0e\n\x0c_lag_recordsB\x0c\n\n_silent_ms\"\x13\n\x11SwitchoverRequest\"&\n\x12SwitchoverResponse\x12\x10\n\x08pause_ms\x18\x01 \x01(\x04\"<\n\x0f\x46\x61iloverRequest\x12\x12\n\nis_partial\x18\x01 \x01(\x08\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"\xbb\x01\n\x10\x46\x61iloverResponse\x12\x31\n\x06\x62\x65\x66ore\x18\x01 \x01(\x0b\x32!.quipu.v1.DescribeStandbyResponse\x12\x1a\n\x12\x61\x62orted_partitions\x18\x02 \x03(\t\x12\x1c\n\x0f\x63opied_until_ms\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12&\n\x0b\x64ifferences\x18\x04 \x03(\x0b\x32\x11.quipu.v1.FindingB\x12\n\x10_copied_until_ms\",\n\x13\x46\x65ncePrimaryRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\"\x16\n\x14\x46\x65ncePrimaryResponse\"\x16\n\x14ResyncStandbyRequest\"\x17\n\x15ResyncStandbyResponse\"\x16\n\x14\x44\x65tachStandbyRequest\"\x17\n\x15\x44\x65tachStandbyResponse\")\n\x13ListDivergedRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"\xe9\x01\n\rDivergedTopic\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x66ormer_name\x18\x02 \x01(\t\x12\x12\n\npartitions\x18\x03 \x03(\r\x12\x0f\n\x07records\x18\x04 \x01(\x04\x12\x19\n\x11processed_records\x18\x05 \x01(\x04\x12\x0f\n\x07\x63\x61ution\x18\x06 \x01(\t\x12\x1b\n\x13unprocessed_records\x18\x07 \x01(\x04\x12\x1b\n\x13unprocessed_caution\x18\x08 \x01(\t\x12\x12\n\nis_deleted\x18\t \x01(\x08\x12\x16\n\x0eshared_records\x18\n \x01(\x04\"X\n\x14ListDivergedResponse\x12\'\n\x06topics\x18\x01 \x03(\x0b\x32\x17.quipu.v1.DivergedTopic\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"b\n\x15ResendDivergedRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\x12\x18\n\x10unprocessed_only\x18\x04 \x01(\x08\">\n\x16ResendDivergedResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x13\n\x0bis_complete\x18\x02 \x01(\x08\":\n\x10WatchPeerRequest\x12&\n\x05known\x18\x01 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\"<\n\x11WatchPeerResponse\x12\'\n\x06status\x18\x01 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\"U\n\x15GetDefinitionsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x12\n\nsync_count\x18\x02 \x01(\x04\x12\x14\n\x0cknown_digest\x18\x03 \x01(\x0c\"t\n\x16GetDefinitionsResponse\x12\x0c\n\x04part\x18\x01 \x01(\x0c\x12\x12\n\nsync_count\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x18\n\x0b\x62\x61se_digest\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x42\x0e\n\x0c_base_digest*x\n\x0b\x43lusterRole\x12\x1c\n\x18\x43LUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43LUSTER_ROLE_PRIMARY\x10\x01\x12\x17\n\x13\x43LUSTER_ROLE_SEALED\x10\x02\x12\x18\n\x14\x43LUSTER_ROLE_STANDBY\x10\x03*}\n\x0cStandbyState\x12\x1d\n\x19STANDBY_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15STANDBY_STATE_IN_SYNC\x10\x01\x12\x18\n\x14STANDBY_STATE_BEHIND\x10\x02\x12\x19\n\x15STANDBY_STATE_STOPPED\x10\x03\x32\xdd\x05\n\x0eStandbyService\x12\x61\n\x0f\x44\x65scribeStandby\x12 .quipu.v1.DescribeStandbyRequest\x1a!.quipu.v1.DescribeStandbyResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02@\x01\x12R\n\nSwitchover\x12\x1b.quipu.v1.SwitchoverRequest\x1a\x1c.quipu.v1.SwitchoverResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12I\n\x08\x46\x61ilover\x12\x19.quipu.v1.FailoverRequest\x1a\x1a.quipu.v1.FailoverResponse\"\x06\x9a\xb7\x18\x02(\x01\x12X\n\x0c\x46\x65ncePrimary\x12\x1d.quipu.v1.FencePrimaryRequest\x1a\x1e.quipu.v1.FencePrimaryResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12[\n\rResyncStandby\x12\x1e.quipu.v1.ResyncStandbyRequest\x1a\x1f.quipu.v1.ResyncStandbyResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12X\n\rDetachStandby\x12\x1e.quipu.v1.DetachStandbyRequest\x1a\x1f.quipu.v1.DetachStandbyResponse\"\x06\x9a\xb7\x18\x02(\x01\x12X\n\x0cListDiverged\x12\x1d.quipu.v1.ListDivergedRequest\x1a\x1e.quipu.v1.ListDivergedResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02@\x01\x12^\n\x0eResendDiverged\x12\x1f.quipu.v1.ResendDivergedRequest\x1a .quipu.v1.ResendDivergedResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x32\xc0\x01\n\x0bPairService\x12O\n\tWatchPeer\x12\x1a.quipu.v1.WatchPeerRequest\x1a\x1b.quipu.v1.WatchPeerResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02(\x01\x12`\n\x0eGetDefinitions\x12\x1f.quipu.v1.GetDefinitionsRequest\x1a .quipu.v1.GetDefinitionsResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x30\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quipu/v1/standby.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\x1a\x16quipu/v1/cluster.proto\"\x90\x04\n\rClusterStatus\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12#\n\x04role\x18\x03 \x01(\x0e\x32\x15.quipu.v1.ClusterRole\x12\x0f\n\x07pair_id\x18\x04 \x01(\t\x12\x0f\n\x07peer_id\x18\x05 \x01(\t\x12\r\n\x05\x65poch\x18\x06 \x01(\x04\x12\x11\n\ttakeovers\x18\x07 \x01(\x04\x12\x18\n\x10switchover_token\x18\x08 \x01(\t\x12\x18\n\x10switchover_epoch\x18\t \x01(\x04\x12\x12\n\nsync_count\x18\n \x01(\x04\x12\x0e\n\x06\x64igest\x18\x0b \x01(\x0c\x12\x11\n\tskips_max\x18\x0c \x01(\x04\x12\r\n\x05level\x18\r \x01(\r\x12\x17\n\x0fsupported_level\x18\x0e \x01(\r\x12\x37\n\x08settings\x18\x0f \x03(\x0b\x32%.quipu.v1.ClusterStatus.SettingsEntry\x12\x18\n\x10relies_on_bucket\x18\x10 \x01(\x08\x12\x17\n\x0f\x64iverged_topics\x18\x11 \x01(\r\x12\x19\n\x11\x66inalize_after_ms\x18\x12 \x01(\x04\x12\x12\n\nnode_count\x18\x13 \x01(\r\x12\x15\n\ris_incomplete\x18\x14 \x01(\x08\x1a/\n\rSettingsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"*\n\x16\x44\x65scribeStandbyRequest\x12\x10\n\x08is_brief\x18\x01 \x01(\x08\"\xd6\x02\n\x17\x44\x65scribeStandbyResponse\x12(\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\x12%\n\x04peer\x18\x02 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\x12\x12\n\nis_serving\x18\x03 \x01(\x08\x12%\n\x05state\x18\x04 \x01(\x0e\x32\x16.quipu.v1.StandbyState\x12$\n\tobstacles\x18\x05 \x03(\x0b\x32\x11.quipu.v1.Finding\x12\x13\n\x06lag_ms\x18\x06 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\x0blag_records\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x16\n\tsilent_ms\x18\x08 \x01(\x04H\x02\x88\x01\x01\x12\x19\n\x11incomplete_topics\x18\t \x03(\tB\t\n\x07_lag_msB\x0e\n\x0c_lag_recordsB\x0c\n\n_silent_ms\"\x13\n\x11SwitchoverRequest\"&\n\x12SwitchoverResponse\x12\x10\n\x08pause_ms\x18\x01 \x01(\x04\"<\n\x0f\x46\x61iloverRequest\x12\x12\n\nis_partial\x18\x01 \x01(\x08\x12\x15\n\rvalidate_only\x18\x02 \x01(\x08\"\xea\x01\n\x10\x46\x61iloverResponse\x12\x31\n\x06\x62\x65\x66ore\x18\x01 \x01(\x0b\x32!.quipu.v1.DescribeStandbyResponse\x12\x1a\n\x12\x61\x62orted_partitions\x18\x02 \x03(\t\x12\x1c\n\x0f\x63opied_until_ms\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12&\n\x0b\x64ifferences\x18\x04 \x03(\x0b\x32\x11.quipu.v1.Finding\x12-\n\rrepeated_work\x18\x1e \x03(\x0b\x32\x16.quipu.v1.RepeatedWorkB\x12\n\x10_copied_until_ms\"=\n\x0cRepeatedWork\x12\r\n\x05group\x18\x01 \x01(\t\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x0f\n\x07records\x18\x03 \x01(\x04\",\n\x13\x46\x65ncePrimaryRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\"\x16\n\x14\x46\x65ncePrimaryResponse\"\x16\n\x14ResyncStandbyRequest\"\x17\n\x15ResyncStandbyResponse\"\x16\n\x14\x44\x65tachStandbyRequest\"F\n\x15\x44\x65tachStandbyResponse\x12-\n\rrepeated_work\x18\x1e \x03(\x0b\x32\x16.quipu.v1.RepeatedWork\")\n\x13ListDivergedRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"\xe9\x01\n\rDivergedTopic\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x66ormer_name\x18\x02 \x01(\t\x12\x12\n\npartitions\x18\x03 \x03(\r\x12\x0f\n\x07records\x18\x04 \x01(\x04\x12\x19\n\x11processed_records\x18\x05 \x01(\x04\x12\x0f\n\x07\x63\x61ution\x18\x06 \x01(\t\x12\x1b\n\x13unprocessed_records\x18\x07 \x01(\x04\x12\x1b\n\x13unprocessed_caution\x18\x08 \x01(\t\x12\x12\n\nis_deleted\x18\t \x01(\x08\x12\x16\n\x0eshared_records\x18\n \x01(\x04\"X\n\x14ListDivergedResponse\x12\'\n\x06topics\x18\x01 \x03(\x0b\x32\x17.quipu.v1.DivergedTopic\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"b\n\x15ResendDivergedRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\r\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\x12\x18\n\x10unprocessed_only\x18\x04 \x01(\x08\">\n\x16ResendDivergedResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x13\n\x0bis_complete\x18\x02 \x01(\x08\":\n\x10WatchPeerRequest\x12&\n\x05known\x18\x01 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\"<\n\x11WatchPeerResponse\x12\'\n\x06status\x18\x01 \x01(\x0b\x32\x17.quipu.v1.ClusterStatus\"U\n\x15GetDefinitionsRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x12\n\nsync_count\x18\x02 \x01(\x04\x12\x14\n\x0cknown_digest\x18\x03 \x01(\x0c\"t\n\x16GetDefinitionsResponse\x12\x0c\n\x04part\x18\x01 \x01(\x0c\x12\x12\n\nsync_count\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x18\n\x0b\x62\x61se_digest\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x42\x0e\n\x0c_base_digest\"<\n\x11GetWritersRequest\x12\x13\n\x0b\x63oordinator\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\">\n\x12GetWritersResponse\x12\x0f\n\x07writers\x18\x01 \x01(\x0c\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*x\n\x0b\x43lusterRole\x12\x1c\n\x18\x43LUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x43LUSTER_ROLE_PRIMARY\x10\x01\x12\x17\n\x13\x43LUSTER_ROLE_SEALED\x10\x02\x12\x18\n\x14\x43LUSTER_ROLE_STANDBY\x10\x03*}\n\x0cStandbyState\x12\x1d\n\x19STANDBY_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15STANDBY_STATE_IN_SYNC\x10\x01\x12\x18\n\x14STANDBY_STATE_BEHIND\x10\x02\x12\x19\n\x15STANDBY_STATE_STOPPED\x10\x03\x32\xdd\x05\n\x0eStandbyService\x12\x61\n\x0f\x44\x65scribeStandby\x12 .quipu.v1.DescribeStandbyRequest\x1a!.quipu.v1.DescribeStandbyResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02@\x01\x12R\n\nSwitchover\x12\x1b.quipu.v1.SwitchoverRequest\x1a\x1c.quipu.v1.SwitchoverResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12I\n\x08\x46\x61ilover\x12\x19.quipu.v1.FailoverRequest\x1a\x1a.quipu.v1.FailoverResponse\"\x06\x9a\xb7\x18\x02(\x01\x12X\n\x0c\x46\x65ncePrimary\x12\x1d.quipu.v1.FencePrimaryRequest\x1a\x1e.quipu.v1.FencePrimaryResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12[\n\rResyncStandby\x12\x1e.quipu.v1.ResyncStandbyRequest\x1a\x1f.quipu.v1.ResyncStandbyResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12X\n\rDetachStandby\x12\x1e.quipu.v1.DetachStandbyRequest\x1a\x1f.quipu.v1.DetachStandbyResponse\"\x06\x9a\xb7\x18\x02(\x01\x12X\n\x0cListDiverged\x12\x1d.quipu.v1.ListDivergedRequest\x1a\x1e.quipu.v1.ListDivergedResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02@\x01\x12^\n\x0eResendDiverged\x12\x1f.quipu.v1.ResendDivergedRequest\x1a .quipu.v1.ResendDivergedResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x32\x94\x02\n\x0bPairService\x12O\n\tWatchPeer\x12\x1a.quipu.v1.WatchPeerRequest\x1a\x1b.quipu.v1.WatchPeerResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02(\x01\x12`\n\x0eGetDefinitions\x12\x1f.quipu.v1.GetDefinitionsRequest\x1a .quipu.v1.GetDefinitionsResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x30\x01\x12R\n\nGetWriters\x12\x1b.quipu.v1.GetWritersRequest\x1a\x1c.quipu.v1.GetWritersResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02(\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -56,10 +56,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PAIRSERVICE'].methods_by_name['WatchPeer']._serialized_options = b'\220\002\001\232\267\030\002(\001'
   _globals['_PAIRSERVICE'].methods_by_name['GetDefinitions']._loaded_options = None
   _globals['_PAIRSERVICE'].methods_by_name['GetDefinitions']._serialized_options = b'\220\002\002\232\267\030\002(\001'
-  _globals['_CLUSTERROLE']._serialized_start=2344
-  _globals['_CLUSTERROLE']._serialized_end=2464
-  _globals['_STANDBYSTATE']._serialized_start=2466
-  _globals['_STANDBYSTATE']._serialized_end=2591
+  _globals['_PAIRSERVICE'].methods_by_name['GetWriters']._loaded_options = None
+  _globals['_PAIRSERVICE'].methods_by_name['GetWriters']._serialized_options = b'\220\002\001\232\267\030\002(\001'
+  _globals['_CLUSTERROLE']._serialized_start=2627
+  _globals['_CLUSTERROLE']._serialized_end=2747
+  _globals['_STANDBYSTATE']._serialized_start=2749
+  _globals['_STANDBYSTATE']._serialized_end=2874
   _globals['_CLUSTERSTATUS']._serialized_start=84
   _globals['_CLUSTERSTATUS']._serialized_end=612
   _globals['_CLUSTERSTATUS_SETTINGSENTRY']._serialized_start=565
@@ -75,39 +77,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FAILOVERREQUEST']._serialized_start=1064
   _globals['_FAILOVERREQUEST']._serialized_end=1124
   _globals['_FAILOVERRESPONSE']._serialized_start=1127
-  _globals['_FAILOVERRESPONSE']._serialized_end=1314
-  _globals['_FENCEPRIMARYREQUEST']._serialized_start=1316
-  _globals['_FENCEPRIMARYREQUEST']._serialized_end=1360
-  _globals['_FENCEPRIMARYRESPONSE']._serialized_start=1362
-  _globals['_FENCEPRIMARYRESPONSE']._serialized_end=1384
-  _globals['_RESYNCSTANDBYREQUEST']._serialized_start=1386
-  _globals['_RESYNCSTANDBYREQUEST']._serialized_end=1408
-  _globals['_RESYNCSTANDBYRESPONSE']._serialized_start=1410
-  _globals['_RESYNCSTANDBYRESPONSE']._serialized_end=1433
-  _globals['_DETACHSTANDBYREQUEST']._serialized_start=1435
-  _globals['_DETACHSTANDBYREQUEST']._serialized_end=1457
-  _globals['_DETACHSTANDBYRESPONSE']._serialized_start=1459
-  _globals['_DETACHSTANDBYRESPONSE']._serialized_end=1482
-  _globals['_LISTDIVERGEDREQUEST']._serialized_start=1484
-  _globals['_LISTDIVERGEDREQUEST']._serialized_end=1525
-  _globals['_DIVERGEDTOPIC']._serialized_start=1528
-  _globals['_DIVERGEDTOPIC']._serialized_end=1761
-  _globals['_LISTDIVERGEDRESPONSE']._serialized_start=1763
-  _globals['_LISTDIVERGEDRESPONSE']._serialized_end=1851
-  _globals['_RESENDDIVERGEDREQUEST']._serialized_start=1853
-  _globals['_RESENDDIVERGEDREQUEST']._serialized_end=1951
-  _globals['_RESENDDIVERGEDRESPONSE']._serialized_start=1953
-  _globals['_RESENDDIVERGEDRESPONSE']._serialized_end=2015
-  _globals['_WATCHPEERREQUEST']._serialized_start=2017
-  _globals['_WATCHPEERREQUEST']._serialized_end=2075
-  _globals['_WATCHPEERRESPONSE']._serialized_start=2077
-  _globals['_WATCHPEERRESPONSE']._serialized_end=2137
-  _globals['_GETDEFINITIONSREQUEST']._serialized_start=2139
-  _globals['_GETDEFINITIONSREQUEST']._serialized_end=2224
-  _globals['_GETDEFINITIONSRESPONSE']._serialized_start=2226
-  _globals['_GETDEFINITIONSRESPONSE']._serialized_end=2342
-  _globals['_STANDBYSERVICE']._serialized_start=2594
-  _globals['_STANDBYSERVICE']._serialized_end=3327
-  _globals['_PAIRSERVICE']._serialized_start=3330
-  _globals['_PAIRSERVICE']._serialized_end=3522
+  _globals['_FAILOVERRESPONSE']._serialized_end=1361
+  _globals['_REPEATEDWORK']._serialized_start=1363
+  _globals['_REPEATEDWORK']._serialized_end=1424
+  _globals['_FENCEPRIMARYREQUEST']._serialized_start=1426
+  _globals['_FENCEPRIMARYREQUEST']._serialized_end=1470
+  _globals['_FENCEPRIMARYRESPONSE']._serialized_start=1472
+  _globals['_FENCEPRIMARYRESPONSE']._serialized_end=1494
+  _globals['_RESYNCSTANDBYREQUEST']._serialized_start=1496
+  _globals['_RESYNCSTANDBYREQUEST']._serialized_end=1518
+  _globals['_RESYNCSTANDBYRESPONSE']._serialized_start=1520
+  _globals['_RESYNCSTANDBYRESPONSE']._serialized_end=1543
+  _globals['_DETACHSTANDBYREQUEST']._serialized_start=1545
+  _globals['_DETACHSTANDBYREQUEST']._serialized_end=1567
+  _globals['_DETACHSTANDBYRESPONSE']._serialized_start=1569
+  _globals['_DETACHSTANDBYRESPONSE']._serialized_end=1639
+  _globals['_LISTDIVERGEDREQUEST']._serialized_start=1641
+  _globals['_LISTDIVERGEDREQUEST']._serialized_end=1682
+  _globals['_DIVERGEDTOPIC']._serialized_start=1685
+  _globals['_DIVERGEDTOPIC']._serialized_end=1918
+  _globals['_LISTDIVERGEDRESPONSE']._serialized_start=1920
+  _globals['_LISTDIVERGEDRESPONSE']._serialized_end=2008
+  _globals['_RESENDDIVERGEDREQUEST']._serialized_start=2010
+  _globals['_RESENDDIVERGEDREQUEST']._serialized_end=2108
+  _globals['_RESENDDIVERGEDRESPONSE']._serialized_start=2110
+  _globals['_RESENDDIVERGEDRESPONSE']._serialized_end=2172
+  _globals['_WATCHPEERREQUEST']._serialized_start=2174
+  _globals['_WATCHPEERREQUEST']._serialized_end=2232
+  _globals['_WATCHPEERRESPONSE']._serialized_start=2234
+  _globals['_WATCHPEERRESPONSE']._serialized_end=2294
+  _globals['_GETDEFINITIONSREQUEST']._serialized_start=2296
+  _globals['_GETDEFINITIONSREQUEST']._serialized_end=2381
+  _globals['_GETDEFINITIONSRESPONSE']._serialized_start=2383
+  _globals['_GETDEFINITIONSRESPONSE']._serialized_end=2499
+  _globals['_GETWRITERSREQUEST']._serialized_start=2501
+  _globals['_GETWRITERSREQUEST']._serialized_end=2561
+  _globals['_GETWRITERSRESPONSE']._serialized_start=2563
+  _globals['_GETWRITERSRESPONSE']._serialized_end=2625
+  _globals['_STANDBYSERVICE']._serialized_start=2877
+  _globals['_STANDBYSERVICE']._serialized_end=3610
+  _globals['_PAIRSERVICE']._serialized_start=3613
+  _globals['_PAIRSERVICE']._serialized_end=3889
 # @@protoc_insertion_point(module_scope)

@@ -129,16 +129,28 @@ class FailoverRequest(_message.Message):
     def __init__(self, is_partial: _Optional[bool] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class FailoverResponse(_message.Message):
-    __slots__ = ("before", "aborted_partitions", "copied_until_ms", "differences")
+    __slots__ = ("before", "aborted_partitions", "copied_until_ms", "differences", "repeated_work")
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     ABORTED_PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     COPIED_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
+    REPEATED_WORK_FIELD_NUMBER: _ClassVar[int]
     before: DescribeStandbyResponse
     aborted_partitions: _containers.RepeatedScalarFieldContainer[str]
     copied_until_ms: int
     differences: _containers.RepeatedCompositeFieldContainer[_cluster_pb2.Finding]
-    def __init__(self, before: _Optional[_Union[DescribeStandbyResponse, _Mapping]] = ..., aborted_partitions: _Optional[_Iterable[str]] = ..., copied_until_ms: _Optional[int] = ..., differences: _Optional[_Iterable[_Union[_cluster_pb2.Finding, _Mapping]]] = ...) -> None: ...
+    repeated_work: _containers.RepeatedCompositeFieldContainer[RepeatedWork]
+    def __init__(self, before: _Optional[_Union[DescribeStandbyResponse, _Mapping]] = ..., aborted_partitions: _Optional[_Iterable[str]] = ..., copied_until_ms: _Optional[int] = ..., differences: _Optional[_Iterable[_Union[_cluster_pb2.Finding, _Mapping]]] = ..., repeated_work: _Optional[_Iterable[_Union[RepeatedWork, _Mapping]]] = ...) -> None: ...
+
+class RepeatedWork(_message.Message):
+    __slots__ = ("group", "topic", "records")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    topic: str
+    records: int
+    def __init__(self, group: _Optional[str] = ..., topic: _Optional[str] = ..., records: _Optional[int] = ...) -> None: ...
 
 class FencePrimaryRequest(_message.Message):
     __slots__ = ("validate_only",)
@@ -163,8 +175,10 @@ class DetachStandbyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DetachStandbyResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("repeated_work",)
+    REPEATED_WORK_FIELD_NUMBER: _ClassVar[int]
+    repeated_work: _containers.RepeatedCompositeFieldContainer[RepeatedWork]
+    def __init__(self, repeated_work: _Optional[_Iterable[_Union[RepeatedWork, _Mapping]]] = ...) -> None: ...
 
 class ListDivergedRequest(_message.Message):
     __slots__ = ("page_token",)
@@ -257,3 +271,19 @@ class GetDefinitionsResponse(_message.Message):
     digest: bytes
     base_digest: bytes
     def __init__(self, part: _Optional[bytes] = ..., sync_count: _Optional[int] = ..., digest: _Optional[bytes] = ..., base_digest: _Optional[bytes] = ...) -> None: ...
+
+class GetWritersRequest(_message.Message):
+    __slots__ = ("coordinator", "page_token")
+    COORDINATOR_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    coordinator: int
+    page_token: str
+    def __init__(self, coordinator: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class GetWritersResponse(_message.Message):
+    __slots__ = ("writers", "next_page_token")
+    WRITERS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    writers: bytes
+    next_page_token: str
+    def __init__(self, writers: _Optional[bytes] = ..., next_page_token: _Optional[str] = ...) -> None: ...

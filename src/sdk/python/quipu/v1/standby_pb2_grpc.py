@@ -434,6 +434,11 @@ class PairServiceStub:
                 request_serializer=quipu_dot_v1_dot_standby__pb2.GetDefinitionsRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_standby__pb2.GetDefinitionsResponse.FromString,
                 _registered_method=True)
+        self.GetWriters = channel.unary_unary(
+                '/quipu.v1.PairService/GetWriters',
+                request_serializer=quipu_dot_v1_dot_standby__pb2.GetWritersRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_standby__pb2.GetWritersResponse.FromString,
+                _registered_method=True)
 
 
 class PairServiceServicer:
@@ -455,6 +460,14 @@ class PairServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetWriters(self, request, context):
+        """Returns the writers and transactional ids of a sealed primary, so that its standby recognizes
+        their retries after the switchover.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PairServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -467,6 +480,11 @@ def add_PairServiceServicer_to_server(servicer, server):
                     servicer.GetDefinitions,
                     request_deserializer=quipu_dot_v1_dot_standby__pb2.GetDefinitionsRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_standby__pb2.GetDefinitionsResponse.SerializeToString,
+            ),
+            'GetWriters': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetWriters,
+                    request_deserializer=quipu_dot_v1_dot_standby__pb2.GetWritersRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_standby__pb2.GetWritersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -524,6 +542,33 @@ class PairService:
             '/quipu.v1.PairService/GetDefinitions',
             quipu_dot_v1_dot_standby__pb2.GetDefinitionsRequest.SerializeToString,
             quipu_dot_v1_dot_standby__pb2.GetDefinitionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetWriters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quipu.v1.PairService/GetWriters',
+            quipu_dot_v1_dot_standby__pb2.GetWritersRequest.SerializeToString,
+            quipu_dot_v1_dot_standby__pb2.GetWritersResponse.FromString,
             options,
             channel_credentials,
             insecure,
