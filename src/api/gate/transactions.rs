@@ -142,7 +142,9 @@ impl TransactionCoordinator<'_> {
         let sender = Some(self.sender());
         let mut finish = Finish { producer, number, is_committed, sender, ..Finish::default() };
         let context = self.id.context();
-        if is_committed && number != 0 && context.level() >= Level::SECOND {
+        // Finding them costs two rounds of requests, and only a standby needs them.
+        let has_peer = context.node().state().pair().peer.is_some();
+        if is_committed && number != 0 && has_peer && context.level() >= Level::SECOND {
             finish.results =
                 results::find(context, self.log, producer.producer_id, own_call()).await?;
         }

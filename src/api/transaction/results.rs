@@ -1,8 +1,8 @@
 //! The results of transactions that commit offsets or acknowledge jobs.
 //!
 //! A standby needs to know them, so that a failover skips none: see
-//! [`quipu_engine::partition::ConfirmResults`]. They are also recorded without a standby, because
-//! one that joins later copies the same log.
+//! [`quipu_engine::partition::ConfirmResults`]. A Write records them also without a standby,
+//! because one that joins later copies the same log.
 
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::partition::{EndTransaction, Handle};
