@@ -6,6 +6,7 @@ use quipu_api::Context;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::topic::recopy::advance_queues;
 use quipu_engine::cluster::State;
+use quipu_engine::cluster::command::Topic;
 use quipu_engine::partition::Handle;
 use tokio::sync::watch;
 
@@ -34,7 +35,7 @@ impl Task for ContinuedQueues {
             return Ok(());
         }
         let mirrors = state.linked_topics().filter(|it| !state.former_progress(it).is_empty());
-        let logs: Vec<_> = mirrors.flat_map(|topic| topic.logs()).map(|(log, _)| log).collect();
+        let logs: Vec<_> = mirrors.flat_map(Topic::logs).map(|(log, _)| log).collect();
         for log in logs {
             if let Some(handle) = self.context.node().replica(log).filter(Handle::is_leader)
                 && let Err(error) = advance_queues(&self.context, &handle).await

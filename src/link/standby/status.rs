@@ -317,10 +317,12 @@ fn delay_of(
     let pending: Vec<_> = state.topics().filter(|topic| is_pending(topic)).collect();
     if let Some(first) = pending.first() {
         let topics = count(pending.len() as u64, "topic");
-        return problem(
-            format!("the standby is still copying {topics}, like {}", first.name),
-            wait,
-        );
+        let mut what = format!("the standby is still copying {topics}, like {}", first.name);
+        let mut of_first = mirrored.iter().filter(|mirror| mirror.topic == first.name);
+        if let Some(error) = of_first.find_map(|mirror| mirror.error.as_ref()) {
+            what += &format!(": {}", error.message);
+        }
+        return problem(what, wait);
     }
     if let Some(mirror) = mirrored.iter().find(|mirror| !is_following(mirror)) {
         let cause = mirror.error.as_ref().map_or("it is connecting", |error| &error.message);

@@ -79,9 +79,9 @@ async fn a_queue_keeps_its_unfinished_jobs_and_repeats_no_other() {
             next += 1;
             // More jobs stay unfinished than one command can list.
             if job.offset % 20 == 0 {
-                ack(&mirror, &job).await
+                ack(&mirror, &job).await;
             } else {
-                unfinished.push(job.offset)
+                unfinished.push(job.offset);
             }
         }
     }

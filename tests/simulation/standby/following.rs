@@ -161,7 +161,7 @@ async fn topics_that_come_and_go_leave_the_standby_ready() {
     let mut pair = Pair::start(3).await;
     let (client, operator) = (pair.client(), pair.operator());
     let applications = tokio::spawn(async move {
-        for n in 0.. {
+        for n in 0..1_000 {
             client.create_topic(NewTopic::new(format!("job-{n}"))).await.unwrap();
             if n >= 3 {
                 client.delete_topic(&format!("job-{}", n - 3)).await.unwrap();
