@@ -36,6 +36,8 @@ export async function standby() {
       row(cluster, `${cluster.name} (this one)`, ROLES[cluster.role]),
       row(peer, peer?.name ?? 'the other cluster', silence || ROLES[peer.role]),
     ]),
+    isStandby(cluster) && Boolean(cluster.switchover_token) && h('div.note', {},
+      'A switchover is in progress. It continues without this page, until it ends or is given up.'),
     obstacles.map(({ what, remedy }) => h('div.note.bad', {}, withCommands(`${what}: ${remedy}`))),
     h('div.row', {},
       isStandby(cluster) && !isSilent && button('Switch over…', () => switchOver(pair), 'go'),
