@@ -8,6 +8,8 @@
 //! * The next commit or fence completes an interrupted offset reset. Otherwise, members would
 //!   continue at their old offsets, or be unable to commit.
 
+pub(crate) mod recopy;
+
 use bytes::Bytes;
 use prost::Message as _;
 use quipu_engine::cluster::Rejection as MetadataRejection;
@@ -27,7 +29,6 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::leaders::{self, Kind};
 use crate::peer::{CallError, RequestContext};
-use crate::topic::recopy;
 
 /// Applies commands in partitions, each at its leader. Returns the results in the order of the
 /// commands.

@@ -57,6 +57,7 @@ const ZERO_WHEN_HEALTHY: [&str; 60] = [
     "quipu_read_buffer_used_bytes",
     "quipu_client_memory_used_bytes",
     "quipu_standby_is_primary",
+    "quipu_standby_is_ready",
     "quipu_standby_stopped",
     "quipu_standby_lag_seconds",
     "quipu_standby_diverged_topics",
