@@ -16,6 +16,7 @@ use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::stream::BytesList;
 use quipu_protocol::proto::{DESCRIPTORS, UnaryRequest};
+use quipu_protocol::types::secret;
 use serde_json::{Map, Value as Json, json};
 use tokio::time::sleep;
 
@@ -218,10 +219,11 @@ impl Event {
             subject = present(&self.actor.subject),
             address = %self.actor.address,
             method = self.method,
-            object = present(&self.object),
+            // A user can give a token where a name belongs.
+            object = present(&secret::hide(&self.object)),
             // JSON has no line breaks, so a client cannot forge a line.
             request = present(&self.request).map(tracing::field::display),
-            reason = present(&self.reason),
+            reason = present(&secret::hide(&self.reason)),
             count,
         );
     }
@@ -329,7 +331,7 @@ fn json_of(field: &FieldDescriptor, value: &Value, text_bytes_max: usize) -> Jso
         (Value::I64(number), _) => json!(number),
         (Value::U32(number), _) => json!(number),
         (Value::U64(number), _) => json!(number),
-        (Value::String(text), _) => json!(shorten(text.clone(), text_bytes_max)),
+        (Value::String(text), _) => json!(secret::hide(&shorten(text.clone(), text_bytes_max))),
         (Value::EnumNumber(number), Kind::Enum(kind)) => {
             kind.get_value(*number).map_or(json!(number), |value| json!(value.name()))
         }
@@ -429,6 +431,15 @@ mod tests {
         assert_eq!(shown["set"]["retention.ms"], "1");
         assert_eq!(shown["reset"][ITEMS_MAX], "retention.bytes");
         assert!(shown.to_string().len() < 100_000);
+    }
+
+    #[test]
+    fn a_token_in_the_place_of_a_name_is_hidden() {
+        let group = format!("quipu_bob_{}", "0123456789abcdef".repeat(4));
+        let request = AlterGroupRequest { group, ..Default::default() };
+        let kind = AlterGroupRequest::METHOD.descriptor().input();
+        let shown = fields_of(&DynamicMessage::decode(kind, &*request.encode_to_vec()).unwrap());
+        assert_eq!(shown, json!({"group": "quipu_bob_***"}));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use quipu_protocol::advice;
 use quipu_protocol::filter::Match;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{self as api, PartitionOffset};
+use quipu_protocol::types::text::time;
 
 use self::destination::{Destination, Kind};
 use self::template::Template;
@@ -396,6 +397,11 @@ impl Args {
             Some(Start::At(start)) => (self.consent.apply(start), None),
             None => (default, None),
         };
+        if let (OffsetSpec::TimeMs(from), Some(OffsetSpec::TimeMs(until))) = (start, self.until)
+            && until < from
+        {
+            usage_error(&format!("--until {} is before --from {}", time(until), time(from)));
+        }
         let partitions = self.partitions.iter().map(|partition| (*partition, start)).collect();
         let key = self.filter.key.clone().map(Into::into);
         ConsumerConfig { partitions, position, key, ..ConsumerConfig::new(topic, start) }

@@ -27,6 +27,7 @@ pub(crate) struct Lines {
     /// The input and the position of its first line, if it can be read twice.
     file: Option<(File, u64)>,
     format: InputFormat,
+    is_utf16: bool,
     line_bytes_max: usize,
     /// The number of blank lines that were skipped.
     blank: u64,
@@ -62,7 +63,16 @@ impl Lines {
     }
 
     fn new(input: Box<dyn BufRead>, format: InputFormat, line_bytes_max: usize) -> Self {
-        Self { input, file: None, format, line_bytes_max, blank: 0, line: Vec::new(), number: 0 }
+        Self {
+            input,
+            file: None,
+            format,
+            is_utf16: false,
+            line_bytes_max,
+            blank: 0,
+            line: Vec::new(),
+            number: 0,
+        }
     }
 
     /// Returns false for a pipe or a terminal, whose lines must be sent as they arrive.
@@ -122,7 +132,8 @@ impl Lines {
     /// first line of fewer than three bytes.
     fn decode_utf16(&mut self) -> anyhow::Result<()> {
         let mark = Encoding::for_bom(self.input.fill_buf().context(UNREADABLE)?);
-        if mark.is_some_and(|(encoding, _)| encoding != UTF_8) {
+        self.is_utf16 = mark.is_some_and(|(encoding, _)| encoding != UTF_8);
+        if self.is_utf16 {
             let input = std::mem::replace(&mut self.input, Box::new(io::empty()));
             self.input = Box::new(BufReader::new(DecodeReaderBytes::new(input)));
         }
@@ -153,6 +164,10 @@ impl Lines {
         if text.contains('\0') {
             bail!("it has a zero byte, so {NotText}{as_bytes}");
         }
+        // The decoder replaces invalid bytes, and reads an appended CRLF of ASCII as U+0A0D.
+        if self.is_utf16 && text.contains([char::REPLACEMENT_CHARACTER, '\u{a0d}']) {
+            bail!("the text begins as UTF-16, but does not continue so; save all of it as UTF-8");
+        }
         let text = text.trim_end_matches('\r');
         if self.number == 1 && !is_whole && text.contains('\r') {
             bail!(
@@ -166,20 +181,36 @@ impl Lines {
     }
 }
 
+/// The text between the key and the value of a line.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeySeparator<'a> {
+    pub(super) text: &'a str,
+    /// True if the line is bytes, in which a quote means nothing.
+    pub(super) is_raw: bool,
+}
+
 /// Splits a line into its key and its value.
 ///
 /// # Errors
-/// If the separator is missing.
+/// If the separator is missing, or inside a key that a spreadsheet has quoted.
 pub(super) fn split<'a>(
     line: &'a [u8],
-    separator: Option<&str>,
+    separator: Option<KeySeparator<'_>>,
 ) -> anyhow::Result<(Option<&'a [u8]>, &'a [u8])> {
-    let Some(separator) = separator else {
+    let Some(KeySeparator { text: separator, is_raw }) = separator else {
         return Ok((None, line));
     };
     let mut positions = line.windows(separator.len());
     let at = positions.position(|window| window == separator.as_bytes());
-    let at = at.with_context(|| format!("the key separator `{separator}` is missing"))?;
+    let tab = if separator == "\\t" { "; a shell writes a tab as $'\\t'" } else { "" };
+    let at = at.with_context(|| format!("the key separator `{separator}` is missing{tab}"))?;
+    if let [b'"', key @ ..] = &line[..at]
+        && !is_raw
+        && !key.contains(&b'"')
+        && line[at..].contains(&b'"')
+    {
+        bail!("the key separator `{separator}` is inside quotes; use another one, or --input json");
+    }
     Ok((Some(&line[..at]), &line[at + separator.len()..]))
 }
 
@@ -213,9 +244,10 @@ mod tests {
 
     #[test]
     fn keys_end_at_the_first_separator() {
-        let split = |line| split(line, Some("::")).ok();
+        let split = |line| split(line, Some(KeySeparator { text: "::", is_raw: true })).ok();
         assert_eq!(split(b"k::v::w"), Some((Some(&b"k"[..]), &b"v::w"[..])));
         assert_eq!(split(b"::v"), Some((Some(&b""[..]), &b"v"[..])));
+        assert_eq!(split(b"\"k::v\""), Some((Some(&b"\"k"[..]), &b"v\""[..])));
         assert_eq!(split(b"kv"), None);
     }
 }

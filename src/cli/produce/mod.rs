@@ -15,7 +15,7 @@ mod sender;
 use quipu_client::{Acks, ProducerConfig};
 use quipu_protocol::batch::Codec;
 
-pub(super) use self::lines::Lines;
+pub(super) use self::lines::{KeySeparator, Lines};
 pub(super) use self::sender::{LineFormat, Placement, Sender, Sent};
 use super::connection::{self, with_topic_hint};
 use super::output::{Format, Output, bytes, count};
@@ -148,7 +148,9 @@ pub(super) fn run(
     }
     let format = match args.input {
         InputFormat::Text | InputFormat::Raw => {
-            LineFormat::Text { key_separator: args.key_separator.as_deref() }
+            let is_raw = args.input == InputFormat::Raw;
+            let separator = args.key_separator.as_deref();
+            LineFormat::Text { key_separator: separator.map(|text| KeySeparator { text, is_raw }) }
         }
         InputFormat::Json => LineFormat::Json,
     };

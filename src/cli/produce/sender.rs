@@ -10,7 +10,7 @@ use quipu_client::{Client, DeliveryFuture, Producer, deliver_at, expires_at};
 use quipu_protocol::batch::key::partition_of;
 use quipu_protocol::batch::{Limits, Record};
 
-use super::lines::{Lines, split};
+use super::lines::{KeySeparator, Lines, split};
 use crate::output::{count, tell};
 use crate::record_json::InputLine;
 
@@ -27,7 +27,7 @@ const RECORDS_PER_UPDATE: u64 = 64;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum LineFormat<'a> {
     /// A value, after its key if there is a separator.
-    Text { key_separator: Option<&'a str> },
+    Text { key_separator: Option<KeySeparator<'a>> },
     /// A record as `consume -o json` writes it.
     Json,
 }

@@ -61,6 +61,8 @@ fn require(layers: &mut ConfigBuilder) {
     for key in KEYS.iter().filter(is_required) {
         let was_refused = |problem: &ConfigError| match problem {
             ConfigError::InvalidValue { key: refused, .. } => *refused == key.name,
+            // The key may be in the file that was not read.
+            ConfigError::File { .. } | ConfigError::Syntax { .. } => true,
             _ => false,
         };
         let is_set = layers.setting(key.name).value.is_some();

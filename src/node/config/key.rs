@@ -128,8 +128,8 @@ impl Key {
                  where LISTEN has an IP address"
                     .to_owned()
             }
-            Kind::Directory(_) => "the path of a directory".to_owned(),
-            Kind::File(_) => "the path of a file".to_owned(),
+            Kind::Directory(_) => "the path of a directory, without control characters".to_owned(),
+            Kind::File(_) => "the path of a file, without control characters".to_owned(),
             Kind::Networks(_) => {
                 "a comma-separated list of public, private, loopback and networks like 10.1.0.0/16"
                     .to_owned()
@@ -189,7 +189,11 @@ impl Key {
             }
             Kind::Networks(set) => set(config, AllowList::parse(text)?),
             Kind::Directory(set) | Kind::File(set) => {
-                set(config, Some(text).filter(|t| !t.is_empty())?.into());
+                // Between double quotes, TOML reads the `\t` of `C:\temp` as a tab.
+                if text.is_empty() || text.contains(char::is_control) {
+                    return None;
+                }
+                set(config, text.into());
             }
             Kind::Word { allowed, set } => {
                 let word = *allowed.iter().find(|word| word.eq_ignore_ascii_case(text))?;

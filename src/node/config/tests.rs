@@ -168,6 +168,16 @@ fn missing_values_are_derived() {
 }
 
 #[test]
+fn a_windows_path_between_double_quotes_is_refused_without_other_complaints() {
+    let errors_with = |text| {
+        let (_dir, path) = written(text);
+        errors_of(&Args { config: Some(path), ..Args::default() }, &[])
+    };
+    assert!(errors_with(r#"data_dir = "C:\temp""#)[0].contains("control characters"));
+    assert_eq!(errors_with(r#"data_dir = "C:\Users""#).len(), 1);
+}
+
+#[test]
 fn all_missing_keys_are_reported_at_once() {
     let errors = errors_of(&Args::default(), &[]);
     assert_eq!(errors.len(), 4);

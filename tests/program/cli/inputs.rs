@@ -83,10 +83,21 @@ async fn a_file_from_windows_gives_the_records_of_a_clean_one() {
 }
 
 #[tokio::test]
+async fn a_range_of_times_that_ends_before_it_begins_is_refused() {
+    let fake = FakeCluster::start(1).await;
+    let mut consume = quipu(&format!("consume {TOPIC} --from 1h --until 2h"));
+    consume.env("QUIPU_SERVER", fake.servers());
+    expect_error(&run(consume).await, "is before --from");
+}
+
+#[tokio::test]
 async fn a_bad_file_is_refused_with_its_cause_and_stores_nothing() {
     for (options, content, cause) in [
         ("", &b"a\nM\xfcller\n"[..], "line 2: the encoding is neither UTF-8"),
         ("", &utf16("a\nb\n"), "UTF-16 with a byte order mark"),
+        ("", &[&utf16("\u{feff}a\r\n")[..], b"b,22\r\n"].concat(), "line 2: the text begins as"),
+        ("", &[&utf16("\u{feff}a\r\n")[..], b"b,2\r\n"].concat(), "line 2: the text begins as"),
+        ("--key-separator ,", b"a,1\n\"Smith, J\",5\n", "inside quotes"),
         ("", b"a\rb\r", "carriage returns"),
         ("--key-separator :", b"a:1\nb\n", "line 2: the key separator"),
         ("--input json", b"{\"value\":\"a\"}\n{\n\"value\":\"b\"}\n", "one whole JSON object"),
