@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use quipu_engine::cluster::command::{Id, Topic, TopicConfig, topic_of};
+use quipu_engine::cluster::command::{Id, SET_ASIDE_PREFIX, Topic, TopicConfig, topic_of};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::Group;
 use quipu_engine::partition::Handle;
@@ -132,7 +132,7 @@ impl Context {
         let state = self.node().state();
         let Some(named) = state.topic_named(topic) else {
             // An invalid name gets its own error, because no newer metadata can have such a topic.
-            convert::check_name(topic)?;
+            convert::check_name(topic.strip_prefix(SET_ASIDE_PREFIX).unwrap_or(topic))?;
             return Err(Error::UnknownTopic(topic.to_owned()));
         };
         let id = named.id;

@@ -47,12 +47,14 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let all = list(client).await?;
     match command {
-        Subcommand::List => print_list(&all, output),
+        Subcommand::List => print_list(&all, is_compared(client).await?, output),
         Subcommand::Resend(resend) => resend.run(all, client, output).await,
         Subcommand::Discard { topics, confirmation } => {
             let chosen = select(all, topics)?;
             let records = count(chosen.iter().map(|topic| topic.records).sum(), "record");
-            let mut loss = format!("{records} that the primary lacks will be deleted.");
+            let former: Vec<_> = chosen.iter().map(|topic| topic.former_name.clone()).collect();
+            let former = super::some_of(&former);
+            let mut loss = format!("{records} of {former} that the primary lacks will be deleted.");
             let shared: u64 = chosen.iter().map(|topic| topic.shared_records).sum();
             if shared > 0 {
                 loss += &format!(
@@ -163,9 +165,9 @@ impl Resend {
             && topic.unprocessed_records > 0
         {
             let command = "quipu standby diverged resend --unprocessed";
-            return format!("to resend those that no group had processed, run `{command}`");
+            return format!("to resend what no group had processed in any topic, run `{command}`");
         }
-        advice!("to look at them, run `quipu consume {name} --until-end`", name)
+        advice!("to look at them, run `quipu consume {name} --until-end` in this cluster", name)
     }
 }
 
@@ -220,16 +222,32 @@ fn select(mut topics: Vec<DivergedTopic>, names: &[String]) -> anyhow::Result<Ve
     Ok(topics)
 }
 
-fn print_list(topics: &[DivergedTopic], output: &mut Output) -> anyhow::Result<()> {
+/// Returns false while a cluster may have further records that its primary lacks.
+async fn is_compared(client: &Client) -> anyhow::Result<bool> {
+    let pair = super::describe(client).await?;
+    Ok(pair.silent_ms.is_none() && !pair.cluster.is_some_and(|cluster| cluster.is_incomplete))
+}
+
+fn print_list(
+    topics: &[DivergedTopic],
+    is_compared: bool,
+    output: &mut Output,
+) -> anyhow::Result<()> {
     if output.format == Format::Json {
         return output.json(&ApiMessage::all(topics));
     }
     let unsent = topics.iter().filter(|topic| !topic.partitions.is_empty());
     let (deleted, missing): (Vec<_>, Vec<_>) = unsent.partition(|topic| topic.is_deleted);
-    if missing.is_empty() {
-        output.line("This cluster has no records that the primary needs.")?;
-    } else {
+    if !missing.is_empty() {
         print_missing(&missing, output)?;
+    } else if is_compared {
+        output.line("This cluster has no records that the primary needs.")?;
+    }
+    if !is_compared {
+        output.line(
+            "This cluster has not finished comparing itself with the other one, so it may have \
+             records that are not listed yet. Keep its data, and see `quipu standby status`.",
+        )?;
     }
     for DivergedTopic { name, former_name, records, .. } in deleted {
         output.line(&advice!(

@@ -58,6 +58,8 @@ const READY_WAIT: Duration = Duration::from_secs(10);
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which a fence and the preview of a failover wait for an answer of the peer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The age of the last measurement up to which a mirror reports no lag.
+const LAG_PRECISION_MS: u64 = 2_000;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the id by which links know this cluster. It survives a takeover.
@@ -194,7 +196,8 @@ pub async fn fail_over(
     // The peer may have failed too recently to count as silent.
     let unheard_ms = context.peer().contact().answered.elapsed().as_millis() as u64;
     before.lag_ms = before.lag_ms.map(|lag_ms| lag_ms.max(unheard_ms));
-    let copied_until_ms = before.lag_ms.map(|lag_ms| now_ms().saturating_sub_unsigned(lag_ms));
+    let copied_until_ms =
+        before.lag_ms.map(|lag_ms| now_ms().saturating_sub_unsigned(lag_ms + LAG_PRECISION_MS));
     if request.validate_only && before.silent_ms.is_none() && probe(context, &state).await.is_none()
     {
         before.silent_ms = Some(unheard_ms);

@@ -15,7 +15,8 @@ use quipu_testing::{queues, wait_for};
 use tokio::time::sleep;
 
 use super::{
-    Pair, SETTLE_TIME, diverged, is_serving, kill, operator_of, resend, resend_with, values,
+    Pair, SETTLE_TIME, describe, diverged, is_serving, kill, operator_of, resend, resend_with,
+    values,
 };
 use crate::kafka;
 use crate::kafka::transactions::Producer;
@@ -238,6 +239,8 @@ async fn a_fence_stops_a_primary_that_is_cut_off() {
     pair.primary().start_all().await;
     sleep(Duration::from_secs(20)).await;
     assert!(!is_serving(pair.primary()).await);
+    let fenced = describe(&operator).await.unwrap().cluster.unwrap();
+    assert!(fenced.is_incomplete, "its list of diverged records is not final");
 
     // A failover undoes the fence.
     operator.call(FailoverRequest::default()).await.unwrap();

@@ -34,6 +34,12 @@ pub async fn trace(
     request: api::TraceRecordRequest,
     call: RequestContext,
 ) -> Result<api::TraceRecordResponse, Error> {
+    if context.local_state()?.pair().is_standby() {
+        // Its log wraps the commands of the primary, so the trace would omit every delivery.
+        return Err(Error::Precondition(
+            "a standby cannot trace records; ask the primary".to_owned(),
+        ));
+    }
     // The request has no topic id, and the empty id accepts any topic with this name.
     let target = context.target(&request.topic, "", request.partition).await?;
     let partition = &GroupPartition { topic: request.topic.clone(), target };

@@ -35,7 +35,8 @@ const COMPACTED: &str = "the topic is compacted, so old values would replace new
 const KEYED: &str = "a queue delivers each key in order, but old jobs would follow newer ones";
 const BOUNDED: &str = "a queue has a maximum length, so old records could displace newer ones";
 const REPEATED: &str = "the primary had received these records, but has lost them in a later \
-     failure; they would follow newer ones, and some may repeat";
+     failure; they would follow newer ones, and some may repeat, above all if the other cluster \
+     lists them too";
 const RESULTS: &str = "transactions wrote these records, and their writer may have produced them \
      again in the primary; never resend both the inputs and the results of a job";
 const INPUTS: &str = "an exactly-once job had processed some of these records, and may produce \
