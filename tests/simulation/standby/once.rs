@@ -225,8 +225,8 @@ async fn a_takeover_repeats_nothing_if_the_results_have_arrived() {
     })
     .await;
     kill(pair.primary());
-    let leader = pair.operator().describe_topic(TOPIC).await.unwrap().partitions[0].leader_id;
-    pair.standby().node(leader).kill();
+    // This node leads partitions of the wide topic. The others have the topics with one replica.
+    pair.standby().node(2).kill();
     sleep(Duration::from_millis(10)).await;
     assert_eq!(pair.fail_over().await.repeated_work, []);
     assert_eq!(committed(pair.primary()).await, 5);
