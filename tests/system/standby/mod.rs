@@ -103,8 +103,12 @@ async fn take_over(programs: &[Program]) {
     for program in programs.iter().filter(|it| it.kind == Kind::Transform) {
         run(&test.dr, &["standby", "diverged", "discard", "--yes", program.name]);
     }
-    let resent = run(&test.dr, &["standby", "diverged", "resend"]);
-    assert!(!resent.contains("resent 0 ") && !resent.contains("skipped"), "{resent}");
+    // The clients repeat their keys, so most topics are resent only on request.
+    let resent = run(&test.dr, &["standby", "diverged", "resend", "-o", "json"]);
+    let resent: serde_json::Value = serde_json::from_str(&resent).unwrap();
+    for topic in resent["skipped_topics"].as_array().unwrap() {
+        run(&test.dr, &["standby", "diverged", "resend", topic.as_str().unwrap()]);
+    }
     test.expect_no_loss().await;
 
     test.wait_until_ready().await;
