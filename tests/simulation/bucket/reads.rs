@@ -399,7 +399,7 @@ async fn a_former_primary_resends_the_uncopied_records_that_have_left_its_disk()
     pair.bring_back().await;
     let [topic] = &diverged(&pair.operator()).await[..] else { panic!("one topic has diverged") };
     assert_eq!(topic.records, 200);
-    assert_eq!(resend(&pair.operator(), topic, false).await.unwrap(), 200);
+    assert_eq!(resend(&pair.operator(), topic, true).await.unwrap(), 200);
     assert_eq!(content(&pair.client(), TOPIC).await[&0].len(), 250);
 }
 

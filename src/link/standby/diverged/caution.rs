@@ -41,6 +41,8 @@ const RESULTS: &str = "transactions wrote these records, and their writer may ha
      again in the primary; never resend both the inputs and the results of a job";
 const INPUTS: &str = "an exactly-once job had processed some of these records, and may produce \
      their results twice";
+const ARCHIVED: &str = "some records are only in the bucket, so it is unknown whether they are the \
+     inputs or the results of an exactly-once job";
 const OUTLIVED: &str = "the primary has deleted newer records, so these have expired or were \
      deleted on purpose";
 const EXPIRED: &str = "jobs are older than the time to live of a queue, which would start again";
@@ -106,6 +108,9 @@ async fn of_any_record(
     if unsent.resent > 0 && !details.is_unprocessed_only {
         // The first batch was checked or forced. The primary's newer records now include it.
         return Ok(None);
+    }
+    if !leader.has_entries_from(unsent.offset) {
+        return Ok(Some(ARCHIVED));
     }
     let is_result =
         |header: &EntryHeader| header.kind == Kind::Records && header.is_transactional();

@@ -164,6 +164,12 @@ impl Leader<'_> {
         Ok(Standing { unsent, proven_end, unproven: skips::count(&own.skips, unproven), copy })
     }
 
+    /// Returns false if some records from `offset` on are compacted, or only in the bucket.
+    pub(super) fn has_entries_from(&self, offset: u64) -> bool {
+        let first = self.handle.committed().local_start().max(self.handle.reader().compacted_end());
+        offset.max(self.handle.log_start()) >= first
+    }
+
     /// Returns true if an entry of the log among `offsets` matches. An entry without records counts
     /// for the offset after it. Records that are not in the log on this disk may match, too.
     pub(super) async fn has_entry(
@@ -176,7 +182,7 @@ impl Leader<'_> {
         if first >= offsets.end.min(reader.log_end_offset()) {
             return Ok(false);
         }
-        if first < self.handle.committed().local_start().max(reader.compacted_end()) {
+        if !self.has_entries_from(first) {
             return Ok(true);
         }
         let found = spawn_blocking(move || {
