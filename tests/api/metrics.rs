@@ -27,7 +27,7 @@ use tokio::net::TcpStream;
 
 const TOPIC: &str = "t";
 /// Metrics that are zero on healthy nodes, or almost always.
-const ZERO_WHEN_HEALTHY: [&str; 60] = [
+const ZERO_WHEN_HEALTHY: [&str; 61] = [
     "quipu_task_failures",
     "quipu_amqp_processing_timeouts",
     // `tests/simulation/queues/removal.rs` checks the metrics of jobs that nobody finishes.
