@@ -23,11 +23,19 @@ const FORMS: [&str; 7] = [
     r#"(?<kept>\w://[^\s?]*\?)[^\s`'"]+"#,
 ];
 
+/// Each form contains one of these, in lower case.
+const MARKS: [&str; 5] = ["ipu_", "eyj", "whsec_", "private key", "://"];
+
 /// Replaces each secret in a text with `***`.
 pub fn hide(text: &str) -> String {
     static PATTERNS: LazyLock<[Regex; FORMS.len()]> =
         LazyLock::new(|| FORMS.map(|form| Regex::new(form).expect("the forms are valid")));
     let mut text = text.to_owned();
+    // Every refused request passes here, and the patterns are slow.
+    let lower = text.to_ascii_lowercase();
+    if !MARKS.iter().any(|mark| lower.contains(mark)) {
+        return text;
+    }
     for pattern in &*PATTERNS {
         text = pattern.replace_all(&text, "${kept}***${after}").into_owned();
     }
