@@ -73,19 +73,16 @@ pub(crate) async fn find(
 /// Adds what a partition must know about the results of a transaction to its end.
 pub(super) fn add_to(
     context: &Context,
-    end: EndTransaction,
+    mut end: EndTransaction,
     log: LogId,
     results: &[ResultRef],
 ) -> EndTransaction {
-    if results.len() <= LISTED_MAX {
-        return EndTransaction { results: results.to_vec(), ..end };
+    if results.len() > LISTED_MAX {
+        end.is_witness = result_at(context, log, results[0].offset) == Some(results[0]);
+        end.names_witness = !end.is_witness;
     }
-    let witness = results[0];
-    if result_at(context, log, witness.offset) == Some(witness) {
-        EndTransaction { results: results.to_vec(), is_witness: true, ..end }
-    } else {
-        EndTransaction { results: vec![witness], names_witness: true, ..end }
-    }
+    end.results = if end.names_witness { vec![results[0]] } else { results.to_vec() };
+    end
 }
 
 /// Asks the leaders of partitions for their parts in the open transaction of a producer, and for

@@ -31,7 +31,7 @@ const RANDOM_TEXTS: usize = 12;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_texts_are_read_back_from_every_format() {
-    let nodes = Cluster::start_with(1, |node| _ = node.set("--webhook-allow=loopback")).await;
+    let nodes = Cluster::start_with(1, |node| node.set("--webhook-allow=loopback")).await;
     nodes.create_topic(1, 1).await;
     let endpoint = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", endpoint.local_addr().unwrap());
