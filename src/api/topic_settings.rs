@@ -208,7 +208,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: COMPRESSION_TYPE,
         is_in_kafka: true,
-        help: "Compression codec for records sent to Kafka consumers",
+        help: "Codec for Kafka consumers; uncompressed also stops nodes from compressing",
         allowed: "producer, uncompressed, gzip, snappy, lz4 or zstd",
         storage: Storage::Text {
             parse: |value| {

@@ -381,6 +381,13 @@ fn print_topic(topic: &Topic, output: &mut Output) -> anyhow::Result<()> {
         output.line(&format!("  a read-only mirror, copied by the link {}", topic.link))?;
     }
     output.line(&format!("  keeps records {}", keep::describe(&topic.config)))?;
+    if topic.received_bytes > 0 {
+        output.line(&format!(
+            "  received {} and stored {} per replica since the nodes started",
+            bytes(topic.received_bytes),
+            bytes(topic.stored_bytes)
+        ))?;
+    }
     for (key, value) in topic.config.iter().collect::<BTreeMap<_, _>>() {
         output.line(&format!("  {key} = {value}"))?;
     }

@@ -9,6 +9,12 @@ use quipu_protocol::proto::v1::StoredBatch;
 
 use super::{Error, Header, Record};
 
+/// Returns the codecs that a node need not decompress for this build.
+pub(super) fn accepted_codecs() -> Vec<i32> {
+    let supported = [Codec::Lz4, Codec::Zstd].into_iter().filter(|codec| codec.is_supported());
+    supported.map(|codec| codec.number() as i32).collect()
+}
+
 /// A decoder for batches. It reuses its memory for decompression.
 #[derive(Default)]
 pub(super) struct Decoder {

@@ -24,7 +24,7 @@ use quipu_engine::storage::Entry;
 use quipu_protocol::batch::kafka::{
     HEADER_BYTES, Place, producer_codec, put_empty, put_gap, to_kafka,
 };
-use quipu_protocol::batch::{self, Scratch, plain_bytes, verify_stored};
+use quipu_protocol::batch::{self, Scratch, plain_bytes, received_bytes, verify_stored};
 use quipu_protocol::proto::access::{Need, Object, Permission};
 use quipu_protocol::proto::v1::ErrorReason;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -211,7 +211,7 @@ async fn read_enough(
 ) -> Vec<Result<Fetched, i16>> {
     loop {
         let mut found = read_all(gate, wanted, limits.bytes_max).await;
-        let bytes: usize = found.iter().flatten().map(stored_bytes).sum();
+        let bytes: usize = found.iter().flatten().map(response_bytes).sum();
         let is_over = Instant::now() >= limits.wait_until || gate.is_draining();
         if is_over || bytes >= limits.bytes_min || !is_worth_waiting(wanted, &found) {
             return found;
@@ -243,8 +243,10 @@ fn is_worth_waiting(wanted: &[WantedPartition], found: &[Result<Fetched, i16>]) 
     true
 }
 
-fn stored_bytes(fetched: &Fetched) -> usize {
-    fetched.batches.iter().map(|batch| batch.payload.len()).sum()
+/// Estimates the size of some batches in a response. The client gets those that a node has
+/// compressed without that compression.
+fn response_bytes(fetched: &Fetched) -> usize {
+    fetched.batches.iter().map(|batch| received_bytes(&batch.payload)).sum()
 }
 
 /// Reads all partitions. Once `bytes_max` bytes are read, only the positions of the others.
@@ -263,7 +265,7 @@ async fn read_all(
             }
             Err(code) => Err(*code),
         };
-        bytes_left = bytes_left.saturating_sub(found.as_ref().map_or(0, stored_bytes));
+        bytes_left = bytes_left.saturating_sub(found.as_ref().map_or(0, response_bytes));
         all.push(found);
     }
     all
@@ -574,7 +576,7 @@ fn convert(
     Shape { bytes_max, needs_one, has_zstd, begins_with_skip, settings, first_epoch }: Shape,
     scratch: &mut Scratch,
 ) -> Result<Converted, Error> {
-    let bytes: usize = batches.iter().map(|batch| batch.payload.len()).sum();
+    let bytes: usize = batches.iter().map(|batch| received_bytes(&batch.payload)).sum();
     let mut records = BytesMut::with_capacity(bytes.min(bytes_max));
     let mut next = offsets.start;
     let mut is_complete = true;

@@ -593,6 +593,6 @@ fn request(part: &PartitionReader, max_bytes: u32, wait: Duration) -> FetchReque
         max_wait_ms: wait.as_millis() as u32,
         leader_only: part.reads_leader,
         end_offset: part.position.end_offset,
-        stored_batches: true,
+        ..FetchRequest::default()
     }
 }

@@ -523,13 +523,12 @@ impl Running {
 }
 
 fn form_of(stored_batches: bool, decompress: bool, codecs: &[i32], origin: CallSource) -> Form {
+    // A newer client may accept codecs that this node does not know.
+    let accepts_lz4 = codecs.contains(&api::Codec::Lz4.into());
+    let accepts_zstd = codecs.contains(&api::Codec::Zstd.into());
     match (stored_batches, decompress) {
-        // A newer client may accept codecs that this node does not know.
-        (true, true) => Form::PlainBatches {
-            accepts_lz4: codecs.contains(&api::Codec::Lz4.into()),
-            accepts_zstd: codecs.contains(&api::Codec::Zstd.into()),
-        },
-        (true, false) => Form::StoredBatches,
+        (true, true) => Form::PlainBatches { accepts_lz4, accepts_zstd },
+        (true, false) => Form::StoredBatches { accepts_zstd },
         (false, _) => Form::Records { accepted_bytes: origin.accepted_bytes },
     }
 }

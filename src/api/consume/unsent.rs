@@ -10,14 +10,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quipu_protocol::batch::plain_bytes;
+use quipu_protocol::batch::{is_compressed_by_node, plain_bytes};
 use quipu_protocol::proto::v1 as api;
 use tokio::time::{Instant, sleep_until};
 
-use crate::convert::encoded_bytes;
 use crate::limits::read_buffer::{Disconnect, Space};
 use crate::read::records::{
-    Form, GroupFilter, MESSAGE_BYTES, PLAIN_BYTES, Records, is_to_convert, to_plain,
+    Form, GroupFilter, MESSAGE_BYTES, PLAIN_BYTES, Records, encoded_bytes_as_received,
+    is_to_convert, to_plain,
 };
 use crate::{Context, Error};
 
@@ -171,7 +171,13 @@ fn to_convert_together(batches: &VecDeque<api::StoredBatch>, form: Form) -> Vec<
     let mut bytes = 0;
     for batch in batches {
         bytes += plain_bytes(batch.payload());
-        if !together.is_empty() && (bytes > PLAIN_BYTES || form == Form::StoredBatches) {
+        let may_share = match form {
+            Form::StoredBatches { accepts_zstd } => {
+                !accepts_zstd && is_compressed_by_node(batch.payload())
+            }
+            Form::Records { .. } | Form::PlainBatches { .. } => true,
+        };
+        if !together.is_empty() && (bytes > PLAIN_BYTES || !may_share) {
             break;
         }
         together.push(batch.clone());
@@ -198,11 +204,12 @@ fn fill(
     records_max: usize,
 ) -> Result<(), Error> {
     let bytes = match form {
-        Form::StoredBatches | Form::PlainBatches { .. } => {
+        Form::StoredBatches { .. } | Form::PlainBatches { .. } => {
             while let Some(batch) = batches.pop_front_if(|batch| is_ready(batch)) {
                 data.batches.push(batch);
             }
-            data.batches.iter().map(encoded_bytes).sum()
+            // The credit bounds the memory that the client needs for the decompressed records.
+            data.batches.iter().map(encoded_bytes_as_received).sum()
         }
         Form::Records { accepted_bytes } => {
             let mut records = Records::new(records_max, MESSAGE_BYTES, accepted_bytes);

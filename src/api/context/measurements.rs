@@ -2,6 +2,7 @@
 //! client measures nothing, so it is fast with any number of partitions and groups.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use quipu_engine::cluster::command::Node;
 use quipu_engine::group::Group;
 use quipu_engine::group::subscription::reads;
 use quipu_protocol::proto::internal::{
-    Advance, GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords, ReplicaSize,
-    Stall,
+    Advance, GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords,
+    ProducedBytes, ReplicaSize, Stall,
 };
 use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::time::{Instant, timeout};
@@ -77,6 +78,7 @@ impl Measured {
 #[derive(Debug, Default)]
 pub struct Measurements {
     sizes: HashMap<LogId, Size>,
+    produced: HashMap<Id, ProducedBytes>,
     groups: HashMap<Id, GroupLag>,
     /// The partitions whose leaders have answered.
     led: HashSet<LogId>,
@@ -93,6 +95,11 @@ impl Measurements {
     /// Returns the size of a partition. `None` if no node has measured it.
     pub(crate) fn size(&self, log: LogId) -> Option<Size> {
         self.sizes.get(&log).copied()
+    }
+
+    /// Returns the bytes that the nodes have stored for the producers of a topic.
+    pub(crate) fn produced(&self, topic: Id) -> ProducedBytes {
+        self.produced.get(&topic).copied().unwrap_or_default()
     }
 
     /// Returns the lag of a group. `None` if no node has measured it.
@@ -123,6 +130,11 @@ impl Measurements {
             let size = self.sizes.entry(LogId::of(log_id)).or_default();
             size.one_replica = size.one_replica.max(bytes);
             size.all_replicas += bytes;
+        }
+        for ProducedBytes { topic_id, received, stored } in node.produced {
+            let total = self.produced.entry(topic_id.unwrap_or_default()).or_default();
+            total.received += received;
+            total.stored += stored;
         }
         for lag in node.groups {
             let total = self.groups.entry(lag.group_id.unwrap_or_default()).or_default();
@@ -192,7 +204,15 @@ pub async fn serve(
 fn of_this_node(context: &Context) -> GetMeasurementsResponse {
     let missed = context.counters().missed.recent(now_ms());
     let unreadable = context.counters().unreadable.recent(now_ms());
-    GetMeasurementsResponse { missed, unreadable, ..(*context.measured().own()).clone() }
+    let mut produced = Vec::new();
+    for (id, topic) in context.counters().topics().iter() {
+        let received = topic.bytes_in.load(Ordering::Relaxed);
+        let stored = topic.bytes_appended.load(Ordering::Relaxed);
+        if received > 0 {
+            produced.push(ProducedBytes { topic_id: Some((*id).into()), received, stored });
+        }
+    }
+    GetMeasurementsResponse { missed, unreadable, produced, ..(*context.measured().own()).clone() }
 }
 
 #[cfg(test)]

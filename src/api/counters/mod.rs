@@ -21,6 +21,7 @@ use uuid::Uuid;
 use self::missed::Missed;
 use crate::Error;
 use crate::limits::calls::CallPermit;
+use crate::write::compression::Misses;
 
 /// Returns the name of a code as the gRPC specification writes it.
 pub fn code_name(code: Code) -> &'static str {
@@ -131,7 +132,7 @@ pub struct Counters {
     topics: ArcSwap<HashMap<Uuid, Arc<TopicCounters>>>,
     /// Unary calls in progress.
     pub in_flight: AtomicU64,
-    /// Bytes of batches that were stored.
+    /// Bytes of batches that were stored, as they were received.
     pub bytes_in: AtomicU64,
     /// Bytes of batches that were read.
     pub bytes_out: AtomicU64,
@@ -223,12 +224,15 @@ pub struct Counters {
 pub struct TopicCounters {
     /// Records that were stored.
     pub records_in: AtomicU64,
-    /// Bytes of batches that were stored.
+    /// Bytes of batches that were stored, as they were received.
     pub bytes_in: AtomicU64,
+    /// Bytes of the same batches in the log.
+    pub bytes_appended: AtomicU64,
     /// Records that were read.
     pub records_out: AtomicU64,
     /// Bytes of batches that were read.
     pub bytes_out: AtomicU64,
+    pub(crate) misses: Misses,
 }
 
 /// Measures a unary call until it is dropped.

@@ -38,7 +38,6 @@ pub(super) async fn fetch_from(
     call: RequestContext,
 ) -> Result<api::FetchResponse, Error> {
     let request = |leader_only| api::FetchRequest {
-        stored_batches: true,
         topic: topic.to_owned(),
         topic_id: target.topic_id.to_string(),
         partition: target.partition,
@@ -48,6 +47,7 @@ pub(super) async fn fetch_from(
         max_wait_ms: 1_000,
         leader_only,
         end_offset: Some(offsets.end),
+        ..api::FetchRequest::default()
     };
     let call = call.for_node();
     match fetch(context, request(false), call, &Disconnect::new()).await {

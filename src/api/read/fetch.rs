@@ -16,14 +16,15 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use quipu_engine::partition::{FetchError, Fetched, Handle};
 use quipu_engine::storage::{self, Access};
+use quipu_protocol::batch::received_bytes;
 use quipu_protocol::proto::error::Effect;
-use quipu_protocol::proto::v1::{ErrorReason, FetchRequest, FetchResponse, StoredBatch};
+use quipu_protocol::proto::v1::{Codec, ErrorReason, FetchRequest, FetchResponse, StoredBatch};
 use quipu_protocol::skips;
 use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::fit::{fit, to_records};
+use super::fit::{fit, to_received, to_records};
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{encoded_bytes, stored_batch};
@@ -65,7 +66,13 @@ pub async fn serve(
     client: &Disconnect,
 ) -> Result<FetchResponse, Error> {
     if request.stored_batches {
-        return fetch_patiently(context, request, call, client).await;
+        let from = request.offset;
+        let accepts_zstd = request.accepted_codecs.contains(&Codec::Zstd.into());
+        let response = fetch_patiently(context, request, call, client).await?;
+        if accepts_zstd {
+            return Ok(response);
+        }
+        return to_received(context, response, from, call, client).await;
     }
     let offsets = request.offset..request.end_offset.unwrap_or(u64::MAX);
     let bytes_max = bytes_max(request.max_bytes) as usize;
@@ -74,7 +81,7 @@ pub async fn serve(
 }
 
 /// Like [`fetch`], but waits for records from the bucket as long as the deadline allows.
-async fn fetch_patiently(
+pub(super) async fn fetch_patiently(
     context: &Context,
     request: FetchRequest,
     call: RequestContext,
@@ -118,7 +125,9 @@ pub async fn fetch(
         wait_until: wait_until(wait_of(&request), call),
     };
     let error = match fetch_local(context, &params, request.leader_only).await {
-        Ok(response) => return fit(context, response, params.offset, call, client).await,
+        Ok(response) => {
+            return fit(context, response, params.offset, encoded_bytes, call, client).await;
+        }
         Err(error) => error,
     };
     if !call.may_forward || !can_try_other_replica(&error) {
@@ -126,7 +135,8 @@ pub async fn fetch(
     }
     let others = others(context, &target, request.leader_only);
     let topic_id = target.topic_id.to_string();
-    let request = FetchRequest { topic_id, stored_batches: true, ..request };
+    let accepted_codecs = vec![Codec::Zstd.into()];
+    let request = FetchRequest { topic_id, stored_batches: true, accepted_codecs, ..request };
     // A call that waits for records takes no memory before it gets them.
     let reserved = if params.wait_until > Instant::now() {
         None
@@ -276,7 +286,8 @@ async fn wait_for_more(handle: &Handle, offset: u64) {
 /// Reads from the disk or from the bucket. Records from the bucket that take longer than
 /// `bucket_wait` continue to load.
 ///
-/// A read ends before a skip, so that the next one reports the skip.
+/// A read ends before a skip, so that the next one reports the skip. `bytes_max` counts batches as
+/// they were received, so that the node's compression does not multiply what a reader has to hold.
 pub async fn read(
     context: &Context,
     handle: &Handle,
@@ -289,6 +300,7 @@ pub async fn read(
         context.check_has_skipped(handle)?;
     }
     let found = read_stored(context, handle, offsets, bytes_max, bucket_wait).await;
+    let found = found.map(|fetched| limit_as_received(fetched, bytes_max));
     // The skips are looked up after the read, so that they are not older than the records.
     let status = handle.status();
     if offset >= status.skipped.end {
@@ -309,6 +321,20 @@ pub async fn read(
     fetched.batches.retain(|batch| batch.header.base_offset < skip.start);
     fetched.next_offset = fetched.next_offset.min(skip.start).max(offset);
     Ok(fetched)
+}
+
+/// Keeps the first batch, and those that fit into `bytes_max` bytes with it as they were received.
+fn limit_as_received(mut fetched: Fetched, bytes_max: usize) -> Fetched {
+    let mut bytes = 0;
+    for (count, batch) in fetched.batches.iter().enumerate() {
+        bytes += received_bytes(&batch.payload);
+        if count > 0 && bytes > bytes_max {
+            fetched.next_offset = batch.header.base_offset;
+            fetched.batches.truncate(count);
+            break;
+        }
+    }
+    fetched
 }
 
 async fn read_stored(
@@ -384,7 +410,7 @@ fn respond(
     fetched: &Fetched,
 ) -> FetchResponse {
     let (batches, next_offset) = take_up_to(fetched, RESPONSE_BYTES_MAX);
-    let bytes = batches.iter().map(|batch| batch.payload().len() as u64).sum();
+    let bytes = batches.iter().map(|batch| received_bytes(batch.payload()) as u64).sum();
     let records = batches.iter().map(|batch| u64::from(batch.record_count)).sum();
     count_read(context, params.target.topic().uuid(), batches.len() as u64, bytes, records);
     FetchResponse {

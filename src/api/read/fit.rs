@@ -3,12 +3,13 @@
 
 use std::ops::Range;
 
-use quipu_protocol::batch::plain_bytes;
+use quipu_protocol::batch::{as_received, is_compressed_by_node, plain_bytes};
 use quipu_protocol::proto::v1::{FetchResponse, StoredBatch};
 use tokio::time::timeout_at;
 
-use super::records::{Form, HEAD_BYTES, Records, is_to_convert, to_plain};
-use crate::convert::encoded_bytes;
+use super::records::{
+    Form, HEAD_BYTES, Records, encoded_bytes_as_received, is_to_convert, to_plain,
+};
 use crate::limits::RESPONSE_BYTES_MAX;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
@@ -60,8 +61,43 @@ pub(super) async fn to_records(
     Ok(response)
 }
 
+/// Decompresses the batches that a node has compressed, as far as they fit into the response. Their
+/// checksums stay the same. `from` is the requested offset.
+///
+/// # Errors
+/// Those of [`fit`], and [`Error::Batch`] if a stored batch is corrupt.
+pub(super) async fn to_received(
+    context: &Context,
+    response: FetchResponse,
+    from: u64,
+    call: RequestContext,
+    client: &Disconnect,
+) -> Result<FetchResponse, Error> {
+    let mut response =
+        fit(context, response, from, encoded_bytes_as_received, call, client).await?;
+    let payloads = response.batches.iter().map(StoredBatch::payload);
+    let bytes = payloads.filter(|it| is_compressed_by_node(it)).map(|it| plain_bytes(it)).sum();
+    if bytes == 0 {
+        return Ok(response);
+    }
+    let reserved = timeout_at(call.deadline, context.read_buffer().reserve(bytes)).await;
+    let mut reserved = reserved.map_err(|_| Error::Overloaded)?;
+    let client = client.clone();
+    let decompressed = context.compute(bytes, move |scratch| {
+        for payload in response.batches.iter_mut().map(StoredBatch::payload_mut) {
+            if is_compressed_by_node(payload) {
+                *payload = as_received(payload, scratch)?;
+                reserved.split(payload.len()).hold([payload], &client);
+            }
+        }
+        Ok(response)
+    });
+    decompressed.await
+}
+
 /// Removes batches that do not fit from the end of a response. A first batch that does not fit is
-/// split. `from` is the requested offset.
+/// split. `from` is the requested offset, and `size` returns the size that a batch will have in the
+/// message.
 ///
 /// # Errors
 /// [`Error::MessageTooLarge`]; [`Error::Overloaded`].
@@ -69,11 +105,12 @@ pub(super) async fn fit(
     context: &Context,
     mut response: FetchResponse,
     from: u64,
+    size: fn(&StoredBatch) -> usize,
     call: RequestContext,
     client: &Disconnect,
 ) -> Result<FetchResponse, Error> {
     let bytes_max = call.accepted_bytes.saturating_sub(HEAD_BYTES);
-    let fitting = count_up_to(&response.batches, bytes_max);
+    let fitting = count_up_to(&response.batches, size, bytes_max);
     if fitting == response.batches.len() {
         return Ok(response);
     }
@@ -90,7 +127,7 @@ pub(super) async fn fit(
             // Compaction has deleted the rest of the batch.
             return Ok(FetchResponse { next_offset: end, ..response });
         };
-        let fitting = count_up_to(&response.batches, bytes_max.min(RESPONSE_BYTES_MAX));
+        let fitting = count_up_to(&response.batches, size, bytes_max.min(RESPONSE_BYTES_MAX));
         if fitting == 0 {
             let max = call.accepted_bytes as u64;
             return Err(Error::MessageTooLarge { offset: first, max });
@@ -109,10 +146,14 @@ pub(super) async fn fit(
 }
 
 /// Returns the number of batches that fit into `bytes_max` bytes together.
-fn count_up_to(batches: &[StoredBatch], bytes_max: usize) -> usize {
+fn count_up_to(
+    batches: &[StoredBatch],
+    size: fn(&StoredBatch) -> usize,
+    bytes_max: usize,
+) -> usize {
     let mut bytes = 0;
     for (count, batch) in batches.iter().enumerate() {
-        bytes += encoded_bytes(batch);
+        bytes += size(batch);
         if bytes > bytes_max {
             return count;
         }

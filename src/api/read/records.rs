@@ -11,8 +11,8 @@ use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use quipu_protocol::batch::{
-    Codec, PlainBatch, RecordView, Scratch, Splitter, Verified, codec_of, payload_crc, plain_bytes,
-    verify_stored,
+    Codec, PlainBatch, RecordView, Scratch, Splitter, Verified, codec_of, is_compressed_by_node,
+    payload_crc, plain_bytes, received_bytes, verify_stored,
 };
 use quipu_protocol::filter::{Filter, Match};
 use quipu_protocol::proto::v1::{Header, LogRecord, StoredBatch, StoredRecord};
@@ -39,8 +39,9 @@ pub const RECORDS_FIELD: u32 = 2;
 pub(crate) enum Form {
     /// Single records with their offsets, in messages of at most `accepted_bytes`.
     Records { accepted_bytes: usize },
-    /// Batches as the log stores them.
-    StoredBatches,
+    /// Batches as the log stores them. Those that a node has compressed are decompressed unless the
+    /// client accepts their codec, which its producers may never have used.
+    StoredBatches { accepts_zstd: bool },
     /// Batches that are not compacted, and compressed only with a codec that the client accepts.
     PlainBatches { accepts_lz4: bool, accepts_zstd: bool },
 }
@@ -130,7 +131,9 @@ pub(crate) fn is_to_convert(stored: &StoredBatch, offsets: &Range<u64>, form: Fo
         return true;
     }
     let (accepts_lz4, accepts_zstd) = match form {
-        Form::StoredBatches => return false,
+        Form::StoredBatches { accepts_zstd } => {
+            return !accepts_zstd && is_compressed_by_node(stored.payload());
+        }
         Form::PlainBatches { accepts_lz4, accepts_zstd } => (accepts_lz4, accepts_zstd),
         Form::Records { .. } => (false, false),
     };
@@ -140,6 +143,18 @@ pub(crate) fn is_to_convert(stored: &StoredBatch, offsets: &Range<u64>, form: Fo
         Codec::Zstd => accepts_zstd,
     };
     !stored.compacted.is_empty() || !is_accepted
+}
+
+/// Returns the size in a message that a batch would have if no node had compressed it, in bytes.
+/// For such a batch, the result is a few bytes too high.
+pub(crate) fn encoded_bytes_as_received(stored: &StoredBatch) -> usize {
+    /// The lengths of the payload and of the batch can each grow by three bytes.
+    const LENGTHS_GROWTH_BYTES: usize = 6;
+    let payload = stored.payload();
+    match received_bytes(payload).saturating_sub(payload.len()) {
+        0 => encoded_bytes(stored),
+        saved => encoded_bytes(stored) + saved + LENGTHS_GROWTH_BYTES,
+    }
 }
 
 /// The filter of a reader, and its group, for which the node reports unreadable values.
@@ -268,6 +283,7 @@ mod tests {
     use crate::convert::stored_batch;
 
     const ALL: Range<u64> = 0..u64::MAX;
+    const STORED: Form = Form::StoredBatches { accepts_zstd: false };
     const RECORDS: Form = Form::Records { accepted_bytes: 4 << 20 };
 
     fn stored(codec: Codec, records: u64, len: usize) -> StoredBatch {
@@ -316,8 +332,8 @@ mod tests {
     #[test]
     fn records_before_the_start_and_after_the_end_are_left_out() {
         let stored = stored(Codec::None, 10, 20);
-        assert!(is_to_convert(&stored, &(107..110), Form::StoredBatches));
-        assert!(is_to_convert(&stored, &(100..109), Form::StoredBatches));
+        assert!(is_to_convert(&stored, &(107..110), STORED));
+        assert!(is_to_convert(&stored, &(100..109), STORED));
         assert!(!is_to_convert(&stored, &(100..110), RECORDS));
         let plain = convert(&stored, 106..109, &mut Scratch::default(), |_| true).unwrap();
         assert_eq!(numbers(&plain), [(106, 6), (107, 7), (108, 8)]);
@@ -327,10 +343,7 @@ mod tests {
     #[test]
     fn a_compressed_batch_becomes_several_plain_ones_that_fit_a_message() {
         let stored = stored(Codec::Lz4, 5_000, 1_000);
-        assert!(
-            is_to_convert(&stored, &ALL, RECORDS)
-                && !is_to_convert(&stored, &ALL, Form::StoredBatches)
-        );
+        assert!(is_to_convert(&stored, &ALL, RECORDS) && !is_to_convert(&stored, &ALL, STORED));
         let plain = convert(&stored, ALL, &mut Scratch::default(), |_| true).unwrap();
         assert!(
             plain.len() >= 4 && plain.iter().flatten().all(|batch| batch.batch.len() < 3 << 20)

@@ -15,7 +15,7 @@ use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
 use tokio::time::Instant;
 
-use super::fetch::serve;
+use super::fetch::fetch_patiently;
 use crate::context::time_index::LogKey;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
@@ -125,11 +125,10 @@ impl Search<'_> {
             max_bytes: READ_BYTES,
             // The records exist, so the read waits only if they are in the bucket.
             max_wait_ms: u32::MAX,
-            stored_batches: true,
             leader_only: true,
             ..FetchRequest::default()
         };
-        let fetched = match serve(context, request, self.call, self.connection).await {
+        let fetched = match fetch_patiently(context, request, self.call, self.connection).await {
             Ok(fetched) => fetched,
             Err(error) => {
                 if let Some(log_start) = error.log_start()

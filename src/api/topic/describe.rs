@@ -51,6 +51,7 @@ pub(super) async fn describe_topic(context: &Context, id: Id) -> Result<api::Top
         config: Settings::in_effect(topic).show(),
         link: state.link_of(topic).map_or_default(|link| link.name.clone()),
         partitions,
+        ..api::Topic::default()
     })
 }
 

@@ -534,6 +534,9 @@ pub async fn describe(
     };
     let mut topic = describe_topic(context, id).await?;
     let measured = measurements::collect(context).await?;
+    let produced = measured.produced(id);
+    topic.received_bytes = produced.received;
+    topic.stored_bytes = produced.stored;
     for partition in &mut topic.partitions {
         let size = measured.size(log_of(id, partition.index));
         partition.size_bytes = size.map(|size| size.one_replica);

@@ -166,8 +166,8 @@ async fn search(
                 continue;
             }
         };
-        let stored_bytes = found.batches.iter().map(|stored| stored.payload().len()).sum();
-        throttle.count_read(stored_bytes);
+        let sizes = found.batches.iter().map(|stored| batch::received_bytes(stored.payload()));
+        throttle.count_read(sizes.sum());
         let bytes = found.batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
         let offsets = read.offset..found.next_offset;
         let key = key.clone();

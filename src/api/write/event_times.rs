@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quipu_engine::cluster::command::{Id, Topic};
-use quipu_protocol::batch::{self, BatchBuilder, Limits, Record, Verified, plain_bytes};
+use quipu_protocol::batch::{self, BatchBuilder, Codec, Limits, Record, Verified, plain_bytes};
 use quipu_protocol::proto::v1::ProduceRequest;
 use quipu_protocol::types::{Level, Unit, now_ms};
 
@@ -92,7 +92,10 @@ impl EventTimes {
             let verified = batch::verify(&sent, crc, &Limits::STORED, scratch)?;
             self.check(&verified)?;
             if self == Self::Removed && verified.summary().latest_event_ms.is_some() {
-                return Ok(Some(without_times(&verified)?));
+                // A forwarded batch must end up like a retry that reaches this node directly.
+                let is_plain = batch::is_compressed_by_node(&sent);
+                let codec = if is_plain { Codec::None } else { verified.summary().codec };
+                return Ok(Some(without_times(&verified, codec)?));
             }
             Ok(None)
         });
@@ -104,7 +107,7 @@ impl EventTimes {
     }
 }
 
-fn without_times(batch: &Verified<'_>) -> Result<Bytes, batch::Error> {
+fn without_times(batch: &Verified<'_>, codec: Codec) -> Result<Bytes, batch::Error> {
     let mut builder = BatchBuilder::new(Limits::STORED);
     for record in batch.records() {
         let headers: Vec<_> = record.headers().collect();
@@ -115,5 +118,5 @@ fn without_times(batch: &Verified<'_>) -> Result<Bytes, batch::Error> {
             event_time_ms: None,
         })?;
     }
-    builder.build(batch.summary().codec)
+    builder.build(codec)
 }

@@ -6,10 +6,12 @@
 //! | `produce_stream`, `oversized` | ProduceStream |
 //! | `submit`, `retry` | the batches of Kafka clients |
 //! | `event_times` | the limits on the timestamps of records |
+//! | `compression` | the compression of plain batches |
 //! | `leader_streams` | batches for other nodes |
 //! | `init_producer` | InitProducer |
 
 pub(crate) mod by_key;
+pub(crate) mod compression;
 pub mod conditional;
 pub mod event_times;
 pub mod init_producer;

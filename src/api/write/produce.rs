@@ -13,6 +13,7 @@
 use std::future::ready;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::Either;
 use prost::Message as _;
 use quipu_engine::cluster::command::TopicConfig;
@@ -21,7 +22,9 @@ use quipu_engine::partition::{
     Rejection, RequestError, set_message_id,
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
-use quipu_protocol::batch::{self, Scratch, Summary, Verified, decompressed_bytes, payload_crc};
+use quipu_protocol::batch::{
+    self, Scratch, Summary, Verified, decompressed_bytes, payload_crc, received_bytes,
+};
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{
     Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
@@ -30,6 +33,7 @@ use quipu_protocol::types::{Level, NodeId, now_ms};
 use tokio::time::{Instant, timeout_at};
 
 use super::by_key::produce_by_key;
+use super::compression::Compression;
 use super::event_times::EventTimes;
 use super::{conditional, retry};
 use crate::context::Route;
@@ -158,7 +162,8 @@ pub(crate) fn no_partition() -> Error {
     Error::field("partition", "given in each request of a stream")
 }
 
-/// Checks a request for a partition: at once, or on another thread if it has to decompress much.
+/// Checks a request for a partition: at once, or on another thread if it has to compress or
+/// decompress much.
 pub(crate) fn check_for(
     context: &Context,
     mut request: ProduceRequest,
@@ -190,7 +195,8 @@ fn check_batch(
     }
     let admission = match admit(context, &request, target) {
         Either::Left(admitted) => match admitted.into_inner() {
-            Ok((summary, crc)) if !room::is_limited_here(context, &target) => {
+            Ok(Admitted { batch, summary, crc }) if !room::is_limited_here(context, &target) => {
+                let request = ProduceRequest { batch, ..request };
                 return Either::Left(ready(ValidatedRequest::new(
                     request,
                     target,
@@ -205,10 +211,11 @@ fn check_batch(
     };
     let context = context.clone();
     Either::Right(Box::pin(async move {
-        let (summary, crc) = match admission.await {
+        let Admitted { batch, summary, crc } = match admission.await {
             Ok(admitted) => admitted,
             Err(refusal) => return find_first_attempt(&context, request, target, refusal).await,
         };
+        let request = ProduceRequest { batch, ..request };
         let checked = ValidatedRequest::new(request, target, summary, crc, context.level())?;
         if room::is_limited_here(&context, &target)
             && let Err(refusal) = room::check(&context, &target, &checked.batch).await
@@ -247,12 +254,19 @@ async fn find_first_attempt(
     }
 }
 
-/// Checks that a topic accepts a batch. Returns the summary and the checksum.
+/// A valid batch, in the form in which it is forwarded and stored.
+struct Admitted {
+    batch: Bytes,
+    summary: Summary,
+    crc: u32,
+}
+
+/// Checks that a topic accepts a batch, and compresses the batch if that is worthwhile.
 fn admit(
     context: &Context,
     request: &ProduceRequest,
     target: PartitionRef,
-) -> Computation<(Summary, u32)> {
+) -> Computation<Admitted> {
     if !target.accepts_records {
         let context = context.clone();
         let topic = request.topic.clone();
@@ -262,7 +276,18 @@ fn admit(
     if let Err(full) = context.clients().check_space(target.topic()) {
         return Either::Left(ready(Err(full)));
     }
-    context.compute(decompressed_bytes(&request.batch).unwrap_or(0), validation(request, target))
+    let validate = validation(request, target);
+    if let Some(bytes) = decompressed_bytes(&request.batch).filter(|bytes| *bytes > 0) {
+        return context.compute(bytes, validate);
+    }
+    let Some(compression) = Compression::of(context, &target, request.batch.len()) else {
+        return context.compute(0, validate);
+    };
+    context.compute(request.batch.len(), move |scratch| {
+        let mut admitted = validate(scratch)?;
+        compression.apply(&mut admitted.batch, &mut admitted.summary, admitted.crc, scratch);
+        Ok(admitted)
+    })
 }
 
 /// Returns the check of a batch: its checksum, encoding and sizes, and that each record has a key
@@ -270,7 +295,7 @@ fn admit(
 fn validation(
     request: &ProduceRequest,
     target: PartitionRef,
-) -> impl FnOnce(&mut Scratch) -> Result<(Summary, u32), Error> + use<> {
+) -> impl FnOnce(&mut Scratch) -> Result<Admitted, Error> + use<> {
     let mut limits = batch_limits(&target.config);
     if request.kafka != KafkaBatch::Unspecified as i32 {
         // The node that converted this Kafka batch has checked its original size already.
@@ -283,7 +308,7 @@ fn validation(
         if target.needs_keys {
             check_keys(&verified)?;
         }
-        Ok((verified.summary(), verified.crc()))
+        Ok(Admitted { summary: verified.summary(), crc: verified.crc(), batch })
     }
 }
 
@@ -563,7 +588,7 @@ impl ValidatedRequest {
     }
 
     fn count_stored(&self, counters: &Counters, is_duplicate: bool) {
-        let bytes = self.batch.payload.len() as u64;
+        let bytes = received_bytes(&self.batch.payload) as u64;
         let records = self.batch.header.record_count.into();
         add(&counters.batches_in, 1);
         add(&counters.duplicates, is_duplicate.into());
@@ -571,6 +596,7 @@ impl ValidatedRequest {
         add(&counters.records_in, records);
         let topic = counters.topic(self.target.topic().uuid());
         add(&topic.bytes_in, bytes);
+        add(&topic.bytes_appended, self.batch.payload.len() as u64);
         add(&topic.records_in, records);
     }
 }

@@ -22,6 +22,7 @@ use quipu_protocol::types::{LogId, NodeId};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, timeout_at};
 
+use super::compression::Compression;
 use super::event_times::EventTimes;
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
@@ -50,7 +51,7 @@ impl ConvertedBatch {
     }
 }
 
-/// Checks and converts a batch: at once, or on another thread if it is large.
+/// Checks, converts and compresses a batch: at once, or on another thread if it is large.
 pub(crate) async fn convert(
     context: &Context,
     topic: &str,
@@ -68,10 +69,15 @@ pub(crate) async fn convert(
     }
     let bytes = kafka::plain_bytes(&records);
     let rule = EventTimes::of(context, target.topic());
+    let is_plain = !kafka::is_compressed(&records);
+    let compression = if is_plain { Compression::of(context, &target, bytes) } else { None };
     let convert = move |scratch: &mut Scratch| {
-        let converted = kafka::from_kafka(&records, &limits, times, scratch)?;
+        let mut converted = kafka::from_kafka(&records, &limits, times, scratch)?;
         if let Some(rule @ EventTimes::Limited { .. }) = rule {
             rule.check(&verify(&converted.batch, None, &Limits::STORED, scratch)?)?;
+        }
+        if let Some(compression) = compression {
+            compression.apply(&mut converted.batch, &mut converted.summary, converted.crc, scratch);
         }
         Ok(converted)
     };

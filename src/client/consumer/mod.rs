@@ -29,7 +29,7 @@ use tonic::Code;
 pub use self::replay::Replay;
 use self::subscription::Subscription;
 use super::call::Target;
-use super::decode::Decoder;
+use super::decode::{Decoder, accepted_codecs};
 use super::retry::Failures;
 use super::{Client, Error, ErrorDetail, Gap, Record};
 use crate::Position;
@@ -387,7 +387,7 @@ impl Consumer {
             key: self.config.key.clone(),
             decompress: self.config.key.is_some(),
             stored_batches: true,
-            accepted_codecs: Vec::new(),
+            accepted_codecs: accepted_codecs(),
             position: (has_started || is_exact).then(|| self.position()),
             allow_gaps: !is_exact,
         }

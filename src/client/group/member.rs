@@ -17,6 +17,7 @@ use super::config::{CREDIT_BYTES_MIN, Commit, GroupConsumerConfig};
 use super::event::{Assigned, GroupEvent, Lost, Revoked, TopicPartition};
 use super::partitions::{PartitionKey, PartitionState, Partitions, RevocationPhase, StartPhase};
 use super::session::Session;
+use crate::decode::accepted_codecs;
 use crate::{Error, ErrorDetail, ErrorReason, Event, LostReason};
 
 /// The sleep time if no timer is set.
@@ -136,7 +137,7 @@ impl Member {
             processing_timeout_ms: u32::MAX,
             stored_batches: true,
             decompress: false,
-            accepted_codecs: Vec::new(),
+            accepted_codecs: accepted_codecs(),
             manual_start: true,
             topics: self.config.topics.clone(),
             start: None,

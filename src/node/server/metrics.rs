@@ -770,12 +770,12 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::bytes(
         "quipu_rpc_received",
-        "Size of the batches that this node stored for producers",
+        "Size of the batches that this node stored for producers, as they were received",
         Read::Counter(|s| load(&s.counters().bytes_in)),
     ),
     CollectedMetric::bytes(
         "quipu_rpc_sent",
-        "Size of the batches that this node sent to consumers",
+        "Size of the batches that this node sent to consumers, without its own compression",
         Read::Counter(|s| load(&s.counters().bytes_out)),
     ),
     CollectedMetric::new(
@@ -937,8 +937,13 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::bytes(
         "quipu_topic_produced",
-        "Size of the batches that this node stored for producers",
+        "Size of the batches that this node stored for producers, as they were received",
         Read::Counters(TOPIC_LABELS, |s| s.by_topic(|topic| &topic.bytes_in)),
+    ),
+    CollectedMetric::bytes(
+        "quipu_topic_appended",
+        "Size of the batches that this node stored for producers, after compression",
+        Read::Counters(TOPIC_LABELS, |s| s.by_topic(|topic| &topic.bytes_appended)),
     ),
     CollectedMetric::new(
         "quipu_topic_fetched_records",
@@ -947,7 +952,7 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
     ),
     CollectedMetric::bytes(
         "quipu_topic_fetched",
-        "Size of the batches that this node sent to consumers",
+        "Size of the batches that this node sent to consumers, without its own compression",
         Read::Counters(TOPIC_LABELS, |s| s.by_topic(|topic| &topic.bytes_out)),
     ),
 ];

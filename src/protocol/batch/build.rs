@@ -135,13 +135,18 @@ pub(super) fn compressed(
     record_count: u32,
     plain: &[u8],
 ) -> Result<Option<BytesMut>, Error> {
-    let frame = compress(codec, plain)?;
+    let batch = wrap(codec, record_count, plain.len(), &compress(codec, plain)?);
+    Ok((batch.len() < plain.len()).then_some(batch))
+}
+
+/// Encodes a compressed batch around its frame.
+pub(super) fn wrap(codec: Codec, record_count: u32, plain_bytes: usize, frame: &[u8]) -> BytesMut {
     let mut batch = BytesMut::with_capacity(frame.len() + 32);
     put_varint_field(&mut batch, batch_field::CODEC, codec.number());
     put_varint_field(&mut batch, batch_field::RECORD_COUNT, record_count.into());
-    put_varint_field(&mut batch, batch_field::UNCOMPRESSED_BYTES, plain.len() as u64);
-    put_bytes(&mut batch, batch_field::COMPRESSED, &frame);
-    Ok((batch.len() < plain.len()).then_some(batch))
+    put_varint_field(&mut batch, batch_field::UNCOMPRESSED_BYTES, plain_bytes as u64);
+    put_bytes(&mut batch, batch_field::COMPRESSED, frame);
+    batch
 }
 
 fn check_batch(measure: Measure, found: usize, max: u32) -> Result<(), Error> {

@@ -12,7 +12,8 @@ use super::build::{
     compressed, length_delimited_bytes, put_bytes, put_length, put_varint, put_varint_field,
     varint_bytes,
 };
-use super::skim::{batch_field, record_field};
+use super::by_node::{is_compressed_by_node, seal};
+use super::skim::{batch_field, payload_crc, record_field};
 use super::{Codec, Error, RecordView, Scratch, verify_stored};
 
 /// The size of a merged batch without compression, in bytes. A larger record gets a separate batch.
@@ -129,7 +130,8 @@ pub struct PlacedBatch {
 /// * Records keep their offsets, their order and their bytes. One without an event time gets the
 ///   append time, because the merged batch has another one.
 /// * A merged batch has the leader epoch and the append time of its last source, and the codec of
-///   its first one.
+///   its first one. If a node has compressed that source, the merged batch counts as compressed by
+///   a node, too.
 /// * Only one source and one merged batch are in memory at a time.
 #[derive(Default)]
 pub struct Merger {
@@ -177,6 +179,8 @@ struct NextBatch {
     record_count: u32,
     /// Encoded offsets of the records, relative to the first one.
     deltas: BytesMut,
+    /// True if a node has compressed the source of the first record.
+    is_sealed: bool,
     scratch: Scratch,
 }
 
@@ -199,6 +203,9 @@ impl NextBatch {
         };
         let is_complete = self.place.as_ref().is_some_and(|place| is_full || is_far(place));
         let complete = if is_complete { self.finish() } else { None };
+        if self.place.is_none() {
+            self.is_sealed = is_compressed_by_node(&source.payload);
+        }
         let place = self.place.get_or_insert_with(|| PlacedBatch {
             base_offset: offset,
             payload: Bytes::new(),
@@ -223,10 +230,15 @@ impl NextBatch {
         let mut plain = self.records.split();
         put_bytes(&mut plain, batch_field::OFFSET_DELTAS, &self.deltas.split());
         let record_count = std::mem::take(&mut self.record_count);
-        let smaller = match place.codec {
+        let mut smaller = match place.codec {
             Codec::None => None,
             codec => compressed(codec, record_count, &plain).expect("the source has the codec"),
         };
+        if let Some(smaller) = &mut smaller
+            && self.is_sealed
+        {
+            seal(smaller, payload_crc(&plain));
+        }
         let codec = if smaller.is_some() { place.codec } else { Codec::None };
         let payload = smaller.unwrap_or(plain).freeze();
         // DURABILITY: the sources are deleted. If the compressed bytes were wrong, their records

@@ -4,6 +4,12 @@
 //! exactly that much memory. The declared size is wrong if the codec needs more memory, uses less,
 //! or does not read all input.
 
+#[cfg(feature = "zstd")]
+use std::cell::RefCell;
+
+#[cfg(feature = "zstd")]
+use zstd::zstd_safe::{self, CCtx, DCtx};
+
 use super::error::{Error, Fault};
 use super::skim::corrupt;
 use super::skim::{Compressed, Summary};
@@ -18,6 +24,14 @@ const ZSTD_WINDOW_BYTES_MAX: u64 = 8 << 20;
 #[cfg(feature = "zstd")]
 const ZSTD_OUTPUT_TOO_SMALL: usize = 70;
 
+// A new context takes longer than a small batch: it allocates its tables and asks the processor for
+// its features, which is slow in a virtual machine.
+#[cfg(feature = "zstd")]
+thread_local! {
+    static COMPRESSOR: RefCell<CCtx<'static>> = RefCell::default();
+    static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::default();
+}
+
 /// A reusable buffer for the decompressed form of one batch.
 ///
 /// It grows to the size of the largest batch so far and does not shrink. The size is rounded up to
@@ -25,10 +39,6 @@ const ZSTD_OUTPUT_TOO_SMALL: usize = 70;
 #[derive(Default)]
 pub struct Scratch {
     plain: Vec<u8>,
-    /// Created on first use. That asks the processor for its features, which is slow in a virtual
-    /// machine.
-    #[cfg(feature = "zstd")]
-    zstd: Option<zstd::zstd_safe::DCtx<'static>>,
 }
 
 impl Scratch {
@@ -51,9 +61,7 @@ impl Scratch {
             Codec::None => Ok(0),
             Codec::Lz4 => lz4::decompress(compressed.frame, plain),
             #[cfg(feature = "zstd")]
-            Codec::Zstd => {
-                decompress_zstd(self.zstd.get_or_insert_default(), compressed.frame, plain)
-            }
+            Codec::Zstd => decompress_zstd(compressed.frame, plain),
             #[cfg(not(feature = "zstd"))]
             Codec::Zstd => return Err(unsupported(Codec::Zstd)),
         };
@@ -63,6 +71,24 @@ impl Scratch {
             return Err(corrupt(compressed.position, fault));
         }
         Ok(plain)
+    }
+
+    /// Compresses `plain` into one Zstandard frame in this buffer. Returns `None` if the frame needs
+    /// more than `bytes_max` bytes.
+    #[cfg(feature = "server")]
+    pub(super) fn compress_zstd(
+        &mut self,
+        plain: &[u8],
+        level: i32,
+        bytes_max: usize,
+    ) -> Result<Option<&[u8]>, Error> {
+        self.grow(plain.len());
+        let frame = &mut self.plain[..bytes_max];
+        match COMPRESSOR.with_borrow_mut(|context| context.compress(frame, plain, level)) {
+            Ok(bytes) => Ok(Some(&frame[..bytes])),
+            Err(code) if code.wrapping_neg() == ZSTD_OUTPUT_TOO_SMALL => Ok(None),
+            Err(_) => Err(corrupt(0, Fault::Frame)),
+        }
     }
 
     fn grow(&mut self, bytes: usize) {
@@ -80,7 +106,14 @@ pub(super) fn compress(codec: Codec, plain: &[u8]) -> Result<Vec<u8>, Error> {
         Codec::None => Ok(plain.to_vec()),
         Codec::Lz4 => lz4::compress(plain),
         #[cfg(feature = "zstd")]
-        Codec::Zstd => zstd::bulk::compress(plain, zstd::DEFAULT_COMPRESSION_LEVEL),
+        Codec::Zstd => {
+            let mut frame = Vec::with_capacity(zstd_safe::compress_bound(plain.len()));
+            let level = zstd::DEFAULT_COMPRESSION_LEVEL;
+            match COMPRESSOR.with_borrow_mut(|context| context.compress(&mut frame, plain, level)) {
+                Ok(_) => Ok(frame),
+                Err(code) => Err(std::io::Error::other(zstd_safe::get_error_name(code))),
+            }
+        }
         #[cfg(not(feature = "zstd"))]
         Codec::Zstd => return Err(unsupported(Codec::Zstd)),
     };
@@ -94,32 +127,23 @@ fn unsupported(codec: Codec) -> Error {
 
 /// Decompresses one Zstandard frame into `plain` and returns the number of bytes written.
 #[cfg(feature = "zstd")]
-fn decompress_zstd(
-    context: &mut zstd::zstd_safe::DCtx<'static>,
-    frame: &[u8],
-    plain: &mut [u8],
-) -> Result<usize, Fault> {
-    use zstd::zstd_safe;
-
+fn decompress_zstd(frame: &[u8], plain: &mut [u8]) -> Result<usize, Fault> {
     check_zstd_window(frame)?;
     match zstd_safe::find_frame_compressed_size(frame) {
         Ok(bytes) if bytes == frame.len() => {}
         Ok(_) => return Err(Fault::TrailingBytes),
         Err(_) => return Err(Fault::Frame),
     }
-    fill(context, frame, plain)
+    fill(frame, plain)
 }
 
 /// Decompresses Zstandard frames with any window into `plain`, which is the window. Returns the
 /// number of bytes written.
 #[cfg(feature = "zstd")]
-pub(super) fn fill(
-    context: &mut zstd::zstd_safe::DCtx<'static>,
-    frames: &[u8],
-    plain: &mut [u8],
-) -> Result<usize, Fault> {
+pub(super) fn fill(frames: &[u8], plain: &mut [u8]) -> Result<usize, Fault> {
     let declared = u32::try_from(plain.len()).unwrap_or(u32::MAX);
-    context.decompress(plain, frames).map_err(|code| match code.wrapping_neg() {
+    let written = DECOMPRESSOR.with_borrow_mut(|context| context.decompress(plain, frames));
+    written.map_err(|code| match code.wrapping_neg() {
         ZSTD_OUTPUT_TOO_SMALL => Fault::UncompressedLong { declared },
         _ => Fault::Frame,
     })

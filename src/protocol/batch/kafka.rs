@@ -28,7 +28,6 @@ use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-#[cfg(feature = "zstd")]
 use super::compress;
 use super::error::{Error, Fault, Measure};
 use super::skim::{Summary, Verified, corrupt, decompressed_bytes, payload_crc, verify};
@@ -247,7 +246,7 @@ pub fn have_same_records(first: &[u8], second: &[u8], compares_headers: bool) ->
 fn stored_codec(codec: u16) -> Codec {
     match codec {
         0 => Codec::None,
-        GZIP | ZSTD if cfg!(feature = "zstd") => Codec::Zstd,
+        GZIP | ZSTD => Codec::Zstd,
         _ => Codec::Lz4,
     }
 }
@@ -337,15 +336,7 @@ fn compress_records(codec: u16, plain: &[u8]) -> Option<Vec<u8>> {
         }
         SNAPPY => snap::raw::Encoder::new().compress_vec(plain).ok()?,
         LZ4 => lz4::compress(plain).ok()?,
-        #[cfg(feature = "zstd")]
-        ZSTD => {
-            // A new context takes longer than the compression of a small batch.
-            thread_local! {
-                static COMPRESSOR: std::cell::RefCell<zstd::bulk::Compressor<'static>> =
-                    Default::default();
-            }
-            COMPRESSOR.with_borrow_mut(|compressor| compressor.compress(plain)).ok()?
-        }
+        ZSTD => compress::compress(Codec::Zstd, plain).ok()?,
         _ => return None,
     };
     (compressed.len() < plain.len()).then_some(compressed)
@@ -620,12 +611,8 @@ fn decompress(codec: u16, compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>
         LZ4 => decompress_into_buffer(compressed, bytes_max, |plain| {
             lz4::decompress(compressed, plain)
         }),
-        #[cfg(feature = "zstd")]
         ZSTD => {
-            let mut context = zstd::zstd_safe::DCtx::default();
-            decompress_into_buffer(compressed, bytes_max, |plain| {
-                compress::fill(&mut context, compressed, plain)
-            })
+            decompress_into_buffer(compressed, bytes_max, |plain| compress::fill(compressed, plain))
         }
         _ => Err(Error::UnsupportedCodec { codec: codec.into() }),
     }

@@ -13,10 +13,13 @@
 //!   cannot fail.
 //! * The received bytes and [`Limits`] bound memory and time.
 //! * Unknown fields are skipped and kept.
+//! * Nodes compress plain batches without changing their checksums: see `by_node.rs`.
 //!
 //! Next, read `skim.rs` for the rules, `records.rs` for reading and `build.rs` for writing.
 
 mod build;
+#[cfg(feature = "server")]
+mod by_node;
 #[cfg(feature = "server")]
 pub mod compact;
 mod compress;
@@ -38,6 +41,8 @@ mod tests;
 use std::fmt;
 
 pub use build::{BatchBuilder, Header, Record};
+#[cfg(feature = "server")]
+pub use by_node::{as_received, compress_by_node, is_compressed_by_node, received_bytes};
 pub use compress::Scratch;
 pub use error::{Error, Fault, Measure};
 pub use line::{HeaderLine, HexOrText, RecordLine};
@@ -121,6 +126,11 @@ impl Codec {
     /// Returns the codec for a number of the API's `Codec`.
     pub fn from_number(number: u64) -> Option<Self> {
         [Self::None, Self::Lz4, Self::Zstd].into_iter().find(|codec| codec.number() == number)
+    }
+
+    /// Returns true if this build has the codec.
+    pub fn is_supported(self) -> bool {
+        self != Self::Zstd || cfg!(feature = "zstd")
     }
 
     /// Returns the codec's number in the API.

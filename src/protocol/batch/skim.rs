@@ -32,6 +32,9 @@ pub(super) mod batch_field {
     pub(crate) const COMPRESSED: u32 = key(5, LENGTH_DELIMITED);
     pub(crate) const OFFSET_DELTAS: u32 = key(6, LENGTH_DELIMITED);
     pub(crate) const END: u32 = 7;
+    /// Not part of the API: see `by_node.rs`.
+    #[cfg(feature = "server")]
+    pub(crate) const SEAL: u32 = key(14, super::FIXED32);
 }
 
 /// See [`batch_field`].
@@ -238,12 +241,17 @@ pub fn codec_of(payload: &[u8]) -> Codec {
 
 /// Returns a number that only a compressed batch contains.
 fn compression_field(payload: &[u8], field: u32) -> Option<u64> {
+    find_compression_field(payload, field)?.varint().ok()
+}
+
+/// Returns the position of the value of a field that only a compressed batch contains.
+pub(super) fn find_compression_field(payload: &[u8], field: u32) -> Option<Wire<'_>> {
     let mut wire = Wire::new(payload);
     while !wire.is_empty() {
         let start = wire.position();
         match wire.key().ok()? {
             batch_field::RECORDS => return None,
-            key if key == field => return wire.varint().ok(),
+            key if key == field => return Some(wire),
             key => wire = wire.skip_value(key, start).ok()?,
         }
     }
@@ -253,6 +261,13 @@ fn compression_field(payload: &[u8], field: u32) -> Option<u64> {
 /// Returns the size of a batch without compression, in bytes. Reads no records.
 pub fn plain_bytes(payload: &[u8]) -> usize {
     decompressed_bytes(payload).unwrap_or(payload.len())
+}
+
+/// Returns the content of a compressed batch, without checking its records.
+#[cfg(feature = "server")]
+pub(super) fn decompress<'a>(payload: &[u8], scratch: &'a mut Scratch) -> Result<&'a [u8], Error> {
+    let (summary, form) = skim_form(payload, &Limits::STORED)?;
+    scratch.decompress(&summary, form.compressed)
 }
 
 /// The compressed field of a batch.

@@ -65,7 +65,7 @@ const SETTINGS = {
     unset: 'unlimited',
   },
   'compression.type': {
-    help: 'Codec in which Kafka consumers get the records',
+    help: 'Codec for Kafka consumers; uncompressed also stops nodes from compressing',
     options: ['producer', 'uncompressed', 'gzip', 'snappy', 'lz4', 'zstd'],
     unset: 'producer',
   },

@@ -12,7 +12,7 @@ import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { forget, isOffset, isPosition, read } from './reading.js'
 import { limitsOf, settings } from './settings.js'
-import { between, count, localTime, minute, rate, some, sum } from './text.js'
+import { between, count, localTime, minute, rate, size, some, sum } from './text.js'
 import { readersOf, withCommas } from './topics.js'
 import { longTransactions } from './transactions.js'
 import { describeValue, isText, textOf } from './values.js'
@@ -284,6 +284,9 @@ export async function topic(name, tab = '') {
     ...limitsOf(config),
     `${rate(rateOf('quipu_topic_produced_records_total', { topic: name }))} records/s`,
   ]
+  const received = Number(topic.received_bytes ?? 0)
+  const stored = Number(topic.stored_bytes ?? 0)
+  if (received > 0) facts.push(`received ${size(received)}, stored ${size(stored)}`)
   const tabLink = ([text, path]) => h('a', {
     href: `#topic/${name}${path && `/${path}`}`, 'aria-current': path === tab && 'page',
   }, text)

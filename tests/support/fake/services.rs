@@ -45,7 +45,7 @@ impl Node {
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect(),
             partitions: (0..).zip(&state.partitions).map(partition).collect(),
-            link: String::new(),
+            ..Default::default()
         }
     }
 

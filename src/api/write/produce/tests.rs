@@ -1,4 +1,3 @@
-use bytes::Bytes;
 use quipu_engine::cluster::command::TopicConfig;
 use quipu_protocol::batch::{BatchBuilder, Codec, Limits, Record};
 use quipu_protocol::proto::v1::{ErrorReason, ProducerSequence};
@@ -30,7 +29,8 @@ fn batch(codec: Codec, records: usize, len: usize) -> Bytes {
 }
 
 fn check(request: ProduceRequest, config: TopicConfig) -> Result<ValidatedRequest, Error> {
-    let (summary, crc) = validation(&request, target(config))(&mut Scratch::default())?;
+    let Admitted { summary, crc, .. } =
+        validation(&request, target(config))(&mut Scratch::default())?;
     ValidatedRequest::new(request, target(config), summary, crc, Level::NEWEST)
 }
 

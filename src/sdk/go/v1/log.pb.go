@@ -1114,8 +1114,11 @@ type FetchRequest struct {
 	// Returns `batches` instead of `records`: see ConsumeAssign.stored_batches. The first batch can
 	// begin before `offset`, and the last batch can end after `end_offset`. Skip those records.
 	StoredBatches bool `protobuf:"varint,9,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// With `stored_batches`, batches that a node has compressed stay compressed if their codec is
+	// listed here. Otherwise, the client gets them as their producers sent them.
+	AcceptedCodecs []Codec `protobuf:"varint,10,rep,packed,name=accepted_codecs,json=acceptedCodecs,proto3,enum=quipu.v1.Codec" json:"accepted_codecs,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *FetchRequest) Reset() {
@@ -1209,6 +1212,13 @@ func (x *FetchRequest) GetStoredBatches() bool {
 		return x.StoredBatches
 	}
 	return false
+}
+
+func (x *FetchRequest) GetAcceptedCodecs() []Codec {
+	if x != nil {
+		return x.AcceptedCodecs
+	}
+	return nil
 }
 
 // Response of Fetch.
@@ -1666,8 +1676,10 @@ type ConsumeAssign struct {
 	StoredBatches bool `protobuf:"varint,8,opt,name=stored_batches,json=storedBatches,proto3" json:"stored_batches,omitempty"`
 	// With `stored_batches`, the server converts compressed and compacted batches to plain ones.
 	Decompress bool `protobuf:"varint,10,opt,name=decompress,proto3" json:"decompress,omitempty"`
-	// With `decompress`, batches with these codecs stay compressed, unless they are compacted or the
-	// server has to remove records from them.
+	// The codecs that the client can decode. Nodes compress plain batches with CODEC_ZSTD, and
+	// decompress them again for a client that does not list it. With `decompress`, the list also
+	// applies to the batches that producers have compressed. A batch is decompressed in any case if
+	// the server has to remove records from it, or if it is compacted and `decompress` is set.
 	AcceptedCodecs []Codec `protobuf:"varint,14,rep,packed,name=accepted_codecs,json=acceptedCodecs,proto3,enum=quipu.v1.Codec" json:"accepted_codecs,omitempty"`
 	// Sends only the records with this key. Optional. The server still scans all records.
 	Key []byte `protobuf:"bytes,11,opt,name=key,proto3,oneof" json:"key,omitempty"`
@@ -2882,7 +2894,8 @@ type ConsumeData struct {
 	NextOffset uint64 `protobuf:"varint,3,opt,name=next_offset,json=nextOffset,proto3" json:"next_offset,omitempty"`
 	// The first offset that is not yet replicated to a majority.
 	HighWatermark uint64 `protobuf:"varint,4,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
-	// The credit that this message uses, in bytes.
+	// The credit that this message uses, in bytes. A batch that a node has compressed counts with its
+	// plain size.
 	CreditUsedBytes uint32 `protobuf:"varint,5,opt,name=credit_used_bytes,json=creditUsedBytes,proto3" json:"credit_used_bytes,omitempty"`
 	// The name of the topic.
 	Topic string `protobuf:"bytes,6,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -3976,7 +3989,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x05group\x18\x04 \x01(\tH\x00R\x05group\x12 \n" +
 	"\vend_time_ms\x18\x06 \x01(\x03H\x00R\tendTimeMs\x12*\n" +
 	"\x11allow_future_time\x18\x05 \x01(\bR\x0fallowFutureTimeB\x06\n" +
-	"\x04spec\"\xad\x02\n" +
+	"\x04spec\"\xe7\x02\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x1c\n" +
@@ -3988,7 +4001,9 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"leaderOnly\x12\"\n" +
 	"\n" +
 	"end_offset\x18\b \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12%\n" +
-	"\x0estored_batches\x18\t \x01(\bR\rstoredBatchesB\r\n" +
+	"\x0estored_batches\x18\t \x01(\bR\rstoredBatches\x128\n" +
+	"\x0faccepted_codecs\x18\n" +
+	" \x03(\x0e2\x0f.quipu.v1.CodecR\x0eacceptedCodecsB\r\n" +
 	"\v_end_offset\"\xbd\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x120\n" +
@@ -4310,9 +4325,9 @@ var file_quipu_v1_log_proto_goTypes = []any{
 	nil,                             // 45: quipu.v1.Position.OffsetsEntry
 	(*RecordBatch)(nil),             // 46: quipu.v1.RecordBatch
 	(*ErrorDetail)(nil),             // 47: quipu.v1.ErrorDetail
-	(*StoredRecord)(nil),            // 48: quipu.v1.StoredRecord
-	(*StoredBatch)(nil),             // 49: quipu.v1.StoredBatch
-	(Codec)(0),                      // 50: quipu.v1.Codec
+	(Codec)(0),                      // 48: quipu.v1.Codec
+	(*StoredRecord)(nil),            // 49: quipu.v1.StoredRecord
+	(*StoredBatch)(nil),             // 50: quipu.v1.StoredBatch
 	(*OffsetRange)(nil),             // 51: quipu.v1.OffsetRange
 }
 var file_quipu_v1_log_proto_depIdxs = []int32{
@@ -4328,64 +4343,65 @@ var file_quipu_v1_log_proto_depIdxs = []int32{
 	8,  // 9: quipu.v1.ProduceStreamResponse.produced:type_name -> quipu.v1.ProduceResponse
 	47, // 10: quipu.v1.ProduceStreamResponse.error:type_name -> quipu.v1.ErrorDetail
 	3,  // 11: quipu.v1.OffsetSpec.boundary:type_name -> quipu.v1.LogBoundary
-	48, // 12: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
-	49, // 13: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
-	12, // 14: quipu.v1.PartitionStart.start:type_name -> quipu.v1.OffsetSpec
-	12, // 15: quipu.v1.PartitionStart.end:type_name -> quipu.v1.OffsetSpec
-	17, // 16: quipu.v1.ConsumeJoin.positions:type_name -> quipu.v1.ResumePosition
-	12, // 17: quipu.v1.ConsumeJoin.start:type_name -> quipu.v1.OffsetSpec
-	50, // 18: quipu.v1.ConsumeJoin.accepted_codecs:type_name -> quipu.v1.Codec
-	15, // 19: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
-	12, // 20: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
-	12, // 21: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
-	50, // 22: quipu.v1.ConsumeAssign.accepted_codecs:type_name -> quipu.v1.Codec
-	7,  // 23: quipu.v1.ConsumeAssign.position:type_name -> quipu.v1.Position
-	21, // 24: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
-	38, // 25: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
-	16, // 26: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
-	18, // 27: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
-	20, // 28: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
-	22, // 29: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
-	23, // 30: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
-	24, // 31: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
-	25, // 32: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
-	27, // 33: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	26, // 34: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
-	19, // 35: quipu.v1.ConsumeRequest.start:type_name -> quipu.v1.ConsumeStart
-	30, // 36: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
-	4,  // 37: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
-	48, // 38: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
-	49, // 39: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
-	47, // 40: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
-	36, // 41: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
-	29, // 42: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
-	31, // 43: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
-	32, // 44: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
-	33, // 45: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
-	34, // 46: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
-	35, // 47: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
-	37, // 48: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
-	27, // 49: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	12, // 50: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
-	51, // 51: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
-	41, // 52: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
-	6,  // 53: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
-	10, // 54: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
-	13, // 55: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
-	28, // 56: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
-	40, // 57: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
-	43, // 58: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
-	8,  // 59: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
-	11, // 60: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
-	14, // 61: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
-	39, // 62: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
-	42, // 63: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
-	44, // 64: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
-	59, // [59:65] is the sub-list for method output_type
-	53, // [53:59] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	48, // 12: quipu.v1.FetchRequest.accepted_codecs:type_name -> quipu.v1.Codec
+	49, // 13: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
+	50, // 14: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
+	12, // 15: quipu.v1.PartitionStart.start:type_name -> quipu.v1.OffsetSpec
+	12, // 16: quipu.v1.PartitionStart.end:type_name -> quipu.v1.OffsetSpec
+	17, // 17: quipu.v1.ConsumeJoin.positions:type_name -> quipu.v1.ResumePosition
+	12, // 18: quipu.v1.ConsumeJoin.start:type_name -> quipu.v1.OffsetSpec
+	48, // 19: quipu.v1.ConsumeJoin.accepted_codecs:type_name -> quipu.v1.Codec
+	15, // 20: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
+	12, // 21: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
+	12, // 22: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
+	48, // 23: quipu.v1.ConsumeAssign.accepted_codecs:type_name -> quipu.v1.Codec
+	7,  // 24: quipu.v1.ConsumeAssign.position:type_name -> quipu.v1.Position
+	21, // 25: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
+	38, // 26: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
+	16, // 27: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
+	18, // 28: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
+	20, // 29: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
+	22, // 30: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
+	23, // 31: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
+	24, // 32: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
+	25, // 33: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
+	27, // 34: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	26, // 35: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
+	19, // 36: quipu.v1.ConsumeRequest.start:type_name -> quipu.v1.ConsumeStart
+	30, // 37: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
+	4,  // 38: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
+	49, // 39: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
+	50, // 40: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
+	47, // 41: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
+	36, // 42: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
+	29, // 43: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
+	31, // 44: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
+	32, // 45: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
+	33, // 46: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
+	34, // 47: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
+	35, // 48: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
+	37, // 49: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
+	27, // 50: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	12, // 51: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
+	51, // 52: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
+	41, // 53: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
+	6,  // 54: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
+	10, // 55: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
+	13, // 56: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
+	28, // 57: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
+	40, // 58: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
+	43, // 59: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
+	8,  // 60: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
+	11, // 61: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
+	14, // 62: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
+	39, // 63: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
+	42, // 64: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
+	44, // 65: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
+	60, // [60:66] is the sub-list for method output_type
+	54, // [54:60] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_log_proto_init() }

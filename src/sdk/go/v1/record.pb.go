@@ -32,8 +32,7 @@ const (
 	// One LZ4 frame without a dictionary, which is the default output of LZ4 libraries. The server
 	// rejects bare LZ4 blocks.
 	Codec_CODEC_LZ4 Codec = 1
-	// One Zstandard frame without a dictionary, with a window of at most 8 MiB. A server can be built
-	// without this codec.
+	// One Zstandard frame without a dictionary, with a window of at most 8 MiB.
 	Codec_CODEC_ZSTD Codec = 2
 )
 
@@ -299,7 +298,7 @@ func (x *StoredRecord) GetAppendTimeMs() int64 {
 	return 0
 }
 
-// A batch of records. The log stores the encoded message unchanged.
+// A batch of records. The log stores the encoded message unchanged, or compresses a plain one.
 //
 // A plain batch sets only `records`. A compressed batch sets all fields except `records`. The
 // server rejects batches without records and batches that mix both forms.
@@ -412,7 +411,7 @@ type StoredBatch struct {
 	LeaderEpoch uint64 `protobuf:"varint,4,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
 	// The CRC-32 (IEEE, as in gzip) of the encoded `batch` or `compacted`.
 	Crc uint32 `protobuf:"fixed32,5,opt,name=crc,proto3" json:"crc,omitempty"`
-	// The batch as its producer sent it.
+	// The batch as its producer sent it, or compressed with one of the reader's `accepted_codecs`.
 	Batch *RecordBatch `protobuf:"bytes,6,opt,name=batch,proto3" json:"batch,omitempty"`
 	// The records that remain after compaction by key, in topics with `cleanup.policy=compact`. Their
 	// offsets have gaps: see `RecordBatch.offset_deltas`.
@@ -581,7 +580,7 @@ const file_quipu_v1_record_proto_rawDesc = "" +
 	"\x0eappend_time_ms\x18\x06 \x01(\x03R\fappendTimeMsB\x06\n" +
 	"\x04_keyB\b\n" +
 	"\x06_valueB\x10\n" +
-	"\x0e_event_time_ms\"\x80\x02\n" +
+	"\x0e_event_time_ms\"\x86\x02\n" +
 	"\vRecordBatch\x12%\n" +
 	"\x05codec\x18\x01 \x01(\x0e2\x0f.quipu.v1.CodecR\x05codec\x12-\n" +
 	"\arecords\x18\x02 \x03(\v2\x13.quipu.v1.LogRecordR\arecords\x12!\n" +
@@ -590,7 +589,7 @@ const file_quipu_v1_record_proto_rawDesc = "" +
 	"\n" +
 	"compressed\x18\x05 \x01(\fR\n" +
 	"compressed\x12#\n" +
-	"\roffset_deltas\x18\x06 \x03(\rR\foffsetDeltasJ\x04\b\x0f\x10\x10\"\x8e\x02\n" +
+	"\roffset_deltas\x18\x06 \x03(\rR\foffsetDeltasJ\x04\b\x0e\x10\x0fJ\x04\b\x0f\x10\x10\"\x8e\x02\n" +
 	"\vStoredBatch\x12\x1f\n" +
 	"\vbase_offset\x18\x01 \x01(\x04R\n" +
 	"baseOffset\x12!\n" +

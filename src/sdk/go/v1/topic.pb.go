@@ -294,7 +294,12 @@ type Topic struct {
 	// The partitions, sorted by index.
 	Partitions []*Partition `protobuf:"bytes,4,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// The name of the link that fills this mirror topic. Empty for any other topic.
-	Link          string `protobuf:"bytes,5,opt,name=link,proto3" json:"link,omitempty"`
+	Link string `protobuf:"bytes,5,opt,name=link,proto3" json:"link,omitempty"`
+	// The size of the batches that producers have sent since the nodes started. A node that restarts
+	// begins to count again. Only in the response of DescribeTopic.
+	ReceivedBytes uint64 `protobuf:"varint,6,opt,name=received_bytes,json=receivedBytes,proto3" json:"received_bytes,omitempty"`
+	// The size of the same batches in one replica, after the nodes have compressed them.
+	StoredBytes   uint64 `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -362,6 +367,20 @@ func (x *Topic) GetLink() string {
 		return x.Link
 	}
 	return ""
+}
+
+func (x *Topic) GetReceivedBytes() uint64 {
+	if x != nil {
+		return x.ReceivedBytes
+	}
+	return 0
+}
+
+func (x *Topic) GetStoredBytes() uint64 {
+	if x != nil {
+		return x.StoredBytes
+	}
+	return 0
 }
 
 // A partition of a topic.
@@ -1843,7 +1862,7 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"_\n" +
 	"\x13CreateTopicResponse\x12%\n" +
 	"\x05topic\x18\x01 \x01(\v2\x0f.quipu.v1.TopicR\x05topic\x12!\n" +
-	"\ffirst_offset\x18\x02 \x01(\x04R\vfirstOffset\"\xe4\x01\n" +
+	"\ffirst_offset\x18\x02 \x01(\x04R\vfirstOffset\"\xae\x02\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x123\n" +
@@ -1851,7 +1870,9 @@ const file_quipu_v1_topic_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x04 \x03(\v2\x13.quipu.v1.PartitionR\n" +
 	"partitions\x12\x12\n" +
-	"\x04link\x18\x05 \x01(\tR\x04link\x1a9\n" +
+	"\x04link\x18\x05 \x01(\tR\x04link\x12%\n" +
+	"\x0ereceived_bytes\x18\x06 \x01(\x04R\rreceivedBytes\x12!\n" +
+	"\fstored_bytes\x18\a \x01(\x04R\vstoredBytes\x1a9\n" +
 	"\vConfigEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xbb\x04\n" +

@@ -183,7 +183,7 @@ class OffsetSpec(_message.Message):
     def __init__(self, boundary: _Optional[_Union[LogBoundary, str]] = ..., offset: _Optional[int] = ..., time_ms: _Optional[int] = ..., group: _Optional[str] = ..., end_time_ms: _Optional[int] = ..., allow_future_time: _Optional[bool] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("topic", "topic_id", "partition", "offset", "max_bytes", "max_wait_ms", "leader_only", "end_offset", "stored_batches")
+    __slots__ = ("topic", "topic_id", "partition", "offset", "max_bytes", "max_wait_ms", "leader_only", "end_offset", "stored_batches", "accepted_codecs")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -193,6 +193,7 @@ class FetchRequest(_message.Message):
     LEADER_ONLY_FIELD_NUMBER: _ClassVar[int]
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
     STORED_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_CODECS_FIELD_NUMBER: _ClassVar[int]
     topic: str
     topic_id: str
     partition: int
@@ -202,7 +203,8 @@ class FetchRequest(_message.Message):
     leader_only: bool
     end_offset: int
     stored_batches: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: _Optional[bool] = ..., end_offset: _Optional[int] = ..., stored_batches: _Optional[bool] = ...) -> None: ...
+    accepted_codecs: _containers.RepeatedScalarFieldContainer[_record_pb2.Codec]
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: _Optional[bool] = ..., end_offset: _Optional[int] = ..., stored_batches: _Optional[bool] = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
     __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset", "is_skip", "compacted_end")

@@ -1,0 +1,117 @@
+//! Compresses the batches that arrive without compression, on the first node that they reach.
+//!
+//! # Invariants
+//! * A batch is compressed after it was checked, so that limits apply to what the client has sent.
+//! * Nothing is compressed before level 4. A node of version 0.1 would send such batches to
+//!   consumers that lack the codec.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use bytes::Bytes;
+use quipu_protocol::batch::{Codec, Scratch, Summary, compress_by_node};
+use quipu_protocol::types::{Level, LogId};
+
+use crate::counters::TopicCounters;
+use crate::topic_settings::COMPRESSION_TYPE;
+use crate::{Context, PartitionRef};
+
+/// Smaller batches shrink too little, and their producers usually wait for each of them.
+const BATCH_BYTES_MIN: usize = 4 << 10;
+/// Number of consecutive batches that do not shrink, after which a node only samples their topic.
+const MISSES_MAX: u32 = 8;
+/// Number of batches for each sample. As a prime, it does not fall into step with producers that
+/// take turns.
+const SAMPLE_INTERVAL: u32 = 61;
+
+/// The number of batches of a topic that this node has left plain since one has shrunk.
+#[derive(Debug, Default)]
+pub(crate) struct Misses(AtomicU32);
+
+impl Misses {
+    /// Returns true if the next batch is worth an attempt. Otherwise, counts it as a miss.
+    fn admit(&self) -> bool {
+        let misses = self.0.load(Ordering::Relaxed);
+        let is_due = misses < MISSES_MAX || misses.is_multiple_of(SAMPLE_INTERVAL);
+        if !is_due {
+            self.count(false);
+        }
+        is_due
+    }
+
+    fn count(&self, has_shrunk: bool) {
+        if has_shrunk {
+            self.0.store(0, Ordering::Relaxed);
+        } else {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// An attempt to compress one batch.
+pub(super) struct Compression {
+    log: LogId,
+    topic: Arc<TopicCounters>,
+}
+
+impl Compression {
+    /// Decides whether to compress a plain batch of about `bytes` bytes.
+    pub(super) fn of(context: &Context, target: &PartitionRef, bytes: usize) -> Option<Self> {
+        // Workers lease a few records at a time, and each lease would decompress a whole batch.
+        if bytes < BATCH_BYTES_MIN || target.config.is_kept_until_consumed {
+            return None;
+        }
+        let state = context.node().state();
+        let setting = state.topic(target.topic())?.settings.get(COMPRESSION_TYPE);
+        if state.level() < Level::SECOND || setting.is_some_and(|value| value == "uncompressed") {
+            return None;
+        }
+        let topic = context.counters().topic(target.topic().uuid());
+        topic.misses.admit().then_some(Self { log: target.log, topic })
+    }
+
+    /// Replaces a valid batch and its summary if the batch shrinks. Its checksum stays `crc`.
+    pub(super) fn apply(
+        self,
+        batch: &mut Bytes,
+        summary: &mut Summary,
+        crc: u32,
+        scratch: &mut Scratch,
+    ) {
+        if summary.codec != Codec::None {
+            return;
+        }
+        let compressed = compress_by_node(batch, *summary, crc, scratch).unwrap_or_else(|error| {
+            tracing::error!(
+                log = %self.log,
+                %error,
+                "a batch is stored plain, because its compressed form was wrong; check this \
+                 machine's memory"
+            );
+            None
+        });
+        self.topic.misses.count(compressed.is_some());
+        if let Some(compressed) = compressed {
+            (*batch, *summary) = compressed;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of attempts for these batches.
+    fn attempts(misses: &Misses, shrink: impl Iterator<Item = bool>) -> usize {
+        shrink.filter(|_| misses.admit()).inspect(|shrinks| misses.count(*shrinks)).count()
+    }
+
+    #[test]
+    fn a_topic_that_does_not_shrink_is_only_sampled_until_it_does() {
+        let misses = Misses::default();
+        assert_eq!(attempts(&misses, std::iter::repeat_n(false, 6_100)), 8 + 99);
+        assert_eq!(attempts(&misses, std::iter::repeat_n(false, 1)), 1);
+        assert_eq!(attempts(&misses, std::iter::repeat_n(true, 160)), 100);
+        assert_eq!(attempts(&misses, (0..100).map(|n| n % 5 == 0)), 100);
+    }
+}
