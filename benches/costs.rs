@@ -11,8 +11,9 @@ use std::fs;
 use std::time::Duration;
 
 use quipu::config::ServerConfig;
-use quipu::proto::v1::FetchRequest;
+use quipu::proto::v1::{Codec, FetchRequest};
 use quipu_benches::directory::BenchDirectory;
+use quipu_benches::inputs::Input;
 use quipu_benches::peers::{Driver, installed};
 use quipu_benches::{processes, project_path};
 use quipu_testing::Servers;
@@ -39,8 +40,10 @@ fn main() {
     }));
     let address = servers.server(0).addresses().clients.to_string();
     let program = project_path("benches/rivals/drivers/java-clients");
-    let load = [PARTITIONS, RECORD_BYTES];
-    let mut driver = Driver::start(&program, "flood", &load, &address, Vec::new(), root).unwrap();
+    let load = [PARTITIONS, 1, RECORD_BYTES];
+    let values = (Input::Events, RECORD_BYTES);
+    let mut driver =
+        Driver::start(&program, "flood", &load, values, &address, Vec::new(), root).unwrap();
     let warm_up = driver.publish(LAP).unwrap().operations;
 
     let region = Region::new(ALLOCATOR);
@@ -51,9 +54,10 @@ fn main() {
 
     // The batches of one partition show how the client has divided the records.
     let sample = FetchRequest {
-        topic: format!("flood-{PARTITIONS}-{RECORD_BYTES}"),
+        topic: format!("flood-{PARTITIONS}-1-{RECORD_BYTES}"),
         offset: (warm_up + records / 2) / PARTITIONS as u64,
         stored_batches: true,
+        accepted_codecs: vec![Codec::Zstd.into()],
         ..FetchRequest::default()
     };
     let sample = runtime.block_on(servers.client().call(sample)).unwrap().batches;

@@ -16,15 +16,22 @@ use quipu::client::{Producer, ProducerConfig};
 use quipu::proto::v1::CreateTopicRequest;
 use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work, median};
 use quipu_benches::directory::BenchDirectory;
-use quipu_benches::noise::random_bytes;
+use quipu_benches::inputs::Input;
 use quipu_benches::peers::{Load, send};
 use quipu_benches::processes;
 use quipu_benches::processes::Nodes;
+use quipu_benches::values::random_bytes;
 use rustix::fs::{FallocateFlags, fallocate};
 
 const NODES: usize = 3;
 /// Larger records than in other benches, so that the disk is the limit and not the processor.
-const LOAD: Load = Load { streams: 16, connections: 8, record_bytes: 16 << 10, in_flight: 1_024 };
+const LOAD: Load = Load {
+    streams: 16,
+    connections: 8,
+    record_bytes: 16 << 10,
+    in_flight: 1_024,
+    input: Input::Random,
+};
 const LAP: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 5;
 /// Number of files that a node syncs at the same time.

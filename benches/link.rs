@@ -19,7 +19,7 @@ use quipu::proto::v1::{
 };
 use quipu_benches::comparison::Scoreboard;
 use quipu_benches::directory::BenchDirectory;
-use quipu_benches::noise::random_bytes;
+use quipu_benches::inputs::Input;
 use quipu_benches::processes::Nodes;
 use quipu_benches::{peers, processes};
 use quipu_testing::{Cluster, Wait};
@@ -133,10 +133,10 @@ impl Clusters {
         self.pause(true).await;
         self.create_topic("copied", PARTITIONS).await;
         let producer = self.clients[0].producer(ProducerConfig::new("copied")).await.unwrap();
-        let value = random_bytes(RECORD_BYTES);
-        let record = Record { value: Some(&value), ..Record::default() };
+        let values = Input::Random.values(RECORD_BYTES);
         let started = Instant::now();
-        for _ in 0..RECORDS {
+        for n in 0..RECORDS {
+            let record = Record { value: Some(values.get(n as u64)), ..Record::default() };
             drop(producer.send(&record).await.unwrap());
         }
         producer.flush(Duration::MAX).await.unwrap();

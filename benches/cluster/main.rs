@@ -18,11 +18,12 @@ use quipu::client::{Client, Producer, ProducerConfig};
 use quipu::proto::v1::{CreateTopicRequest, Topic};
 use quipu_benches::comparison::{Comparison, Scoreboard, median};
 use quipu_benches::directory::BenchDirectory;
+use quipu_benches::inputs::Input;
 use quipu_benches::nats::Setup;
-use quipu_benches::noise::random_bytes;
 use quipu_benches::peers::{Load, send};
 use quipu_benches::processes::Nodes;
 use quipu_benches::stream::{BATCH_BYTES, Produced, connect, produce};
+use quipu_benches::values::random_bytes;
 use quipu_benches::{comparison, nats, processes, stream};
 use quorum::Quorum;
 use tokio::runtime::Runtime;
@@ -32,7 +33,8 @@ const KEPT_BYTES: usize = 256 << 20;
 const BATCHES: usize = 512;
 const BATCHES_IN_FLIGHT: usize = 8;
 /// The load of single records over one connection, and the duration of a lap.
-const LOAD: Load = Load { streams: 1, connections: 1, record_bytes: 1024, in_flight: 2_000 };
+const LOAD: Load =
+    Load { streams: 1, connections: 1, record_bytes: 1024, in_flight: 2_000, input: Input::Random };
 const LAP: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 10;
 /// The number of records in a lap of the latency test, and the size of each.

@@ -18,7 +18,7 @@ use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{AckRequest, CreateGroupRequest, GroupMode, ReceiveRequest};
 use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work};
 use quipu_benches::directory::BenchDirectory;
-use quipu_benches::noise::random_bytes;
+use quipu_benches::inputs::Input;
 use quipu_benches::peers::Load;
 use quipu_benches::processes;
 use quipu_benches::processes::Nodes;
@@ -27,8 +27,13 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 const WORKERS: usize = 16;
-const LOAD: Load =
-    Load { streams: 4, connections: WORKERS, record_bytes: 1024, in_flight: WORKERS * sqs::BATCH };
+const LOAD: Load = Load {
+    streams: 4,
+    connections: WORKERS,
+    record_bytes: 1024,
+    in_flight: WORKERS * sqs::BATCH,
+    input: Input::Events,
+};
 const LAP: Duration = Duration::from_secs(3);
 const ROUNDS: usize = 5;
 /// Number of queues without workers, and the time for which their processor time is measured. A
@@ -164,12 +169,12 @@ async fn lap(start: impl FnOnce(Instant) -> JoinSet<u64>) -> Work {
 /// Stores, receives and acknowledges records. Returns the number of acknowledged ones.
 async fn work_until(client: Client, batch: usize, end: Instant) -> u64 {
     let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
-    let value = random_bytes(LOAD.record_bytes);
-    let record = Record { value: Some(&value), ..Record::default() };
+    let values = LOAD.values();
     let mut count = 0;
     while Instant::now() < end {
         let mut stored = Vec::with_capacity(batch);
-        for _ in 0..batch {
+        for n in 0..batch as u64 {
+            let record = Record { value: Some(values.get(count + n)), ..Record::default() };
             stored.push(producer.send(&record).await.unwrap());
         }
         for delivery in stored {

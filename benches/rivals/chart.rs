@@ -3,7 +3,7 @@
 use quipu_benches::comparison::{Line, Scoreboard};
 
 const FLOOD: [(&str, &str); 1] =
-    [("flood/partitions=100", "Kafka's Java client with its defaults, 100 partitions")];
+    [("flood/events/partitions=100", "Kafka's Java client with its defaults, 100 partitions")];
 const PAUSE: [(&str, &str); 1] =
     [("pause-after-kill/partitions=16", "kill -9 of one of three servers")];
 const STEADY_LOADS: [(&str, &str); 2] = [
@@ -11,11 +11,13 @@ const STEADY_LOADS: [(&str, &str); 2] = [
     ("steady/partitions=100/rate=5000", "5,000 records per second, 100 partitions"),
 ];
 /// The sides, each with its label.
-const SIDES: [(&str, &str); 4] = [
+const SIDES: [(&str, &str); 6] = [
     ("quipu-r3-synced", "Quipu, synced"),
     ("quipu-r3-memory", "Quipu, not synced"),
     ("kafka-r3-default", "Kafka, not synced"),
-    ("disk", "Limit of the disk"),
+    ("kafka-r3-topic-zstd", "Kafka, topic zstd"),
+    ("kafka-r3-client-zstd", "Kafka, client zstd"),
+    ("disk", "Disk, uncompressed"),
 ];
 /// Lengths in pixels.
 const ROW: u32 = 19;
@@ -29,7 +31,7 @@ type Bar = (f64, String);
 pub(crate) fn draw(board: &Scoreboard) -> Option<String> {
     let mut chart = Chart::new(board);
     chart.add_section(
-        "Records of 1 KiB per second, three replicas. Longer is better.",
+        "JSON events of 1 KiB per second, three replicas. Longer is better.",
         &FLOOD,
         rate,
     );

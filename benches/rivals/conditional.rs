@@ -10,7 +10,6 @@ use quipu::client::{Append, Client, Condition, NewTopic, Position};
 use quipu::proto::v1::ProduceRequest;
 use quipu_benches::comparison::{Scoreboard, TimedLap, Work};
 use quipu_benches::directory::BenchDirectory;
-use quipu_benches::noise::random_bytes;
 use quipu_benches::processes::Nodes;
 use tokio::runtime::Runtime;
 
@@ -36,8 +35,9 @@ pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtim
 
 /// Appends one record after another for a lap, and returns their number.
 async fn write(client: &Client, key: u8, is_conditional: bool) -> u64 {
-    let value = random_bytes(LOAD.record_bytes);
-    let record = Record { key: Some(&[key]), value: Some(&value), ..Record::default() };
+    let values = LOAD.values();
+    let record =
+        Record { key: Some(&[key]), value: Some(values.get(key.into())), ..Record::default() };
     let mut batch = BatchBuilder::new(Limits::default());
     batch.append(&record).unwrap();
     let batch = batch.build(Codec::None).unwrap();

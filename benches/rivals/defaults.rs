@@ -2,7 +2,8 @@
 //!
 //! The same client program uses three brokers of Kafka and three nodes of Quipu. Both clusters run
 //! all loads, in the same order and for the same time, so both are equally warm. The flood also
-//! runs with `durability=memory`, which promises what Kafka promises by default.
+//! runs with `durability=memory`, which promises what Kafka promises by default, and with the two
+//! ways in which Kafka can be told to compress: in its brokers, and in its clients.
 
 use std::fs::File;
 use std::io::Write;
@@ -10,77 +11,146 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quipu_benches::comparison::{Scoreboard, TimedLap, Work};
+use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work};
 use quipu_benches::directory::BenchDirectory;
-use quipu_benches::noise::random_bytes;
+use quipu_benches::inputs::Input;
 use quipu_benches::peers::Driver;
 use quipu_benches::processes::{Nodes, Process};
+use quipu_benches::values::random_bytes;
 use tokio::runtime::Runtime;
 
 use crate::{LAP, LOAD, LONG_LAP, comparison, kafka};
 
 const ROUNDS: usize = 3;
+/// The time for which both sides run a flood before its race. The first round does not count either.
+/// The JVMs compile their code in this time: those of the brokers need a minute.
+const FLOOD_WARM_UP_SECONDS: u64 = 60;
+/// The same for a further variant of the flood, for which mostly its client has to become warm.
+const VARIANT_WARM_UP_SECONDS: u64 = 20;
 
-/// A load of `drivers/Clients.java`.
-#[derive(Clone, Copy)]
-enum Load {
-    /// The producer sends records with keys as fast as it can.
-    Flood { partitions: usize },
-    /// The producer sends records with keys at a fixed rate, and the consumer reads them.
-    Steady { partitions: usize, records_per_second: usize },
+/// The loads at a fixed rate: the partitions, the records per second, and the seconds of the
+/// warm-up. A client with fewer records needs longer to become warm.
+const STEADY_LOADS: [(usize, usize, u64); 3] = [(6, 500, 30), (100, 2_000, 40), (100, 5_000, 40)];
+
+/// A side of a race.
+struct Side {
+    name: &'static str,
+    is_kafka: bool,
+    /// The load of `drivers/Clients.java`.
+    load: &'static str,
+    warm_up_seconds: u64,
 }
 
-/// The loads, each with the seconds for which both sides run it before the race. The first round
-/// does not count either. The JVMs compile their code in this time: those of the brokers need a
-/// minute of the flood, and that of a client needs longer if it has fewer records.
-const LOADS: [(Load, u64); 4] = [
-    (Load::Flood { partitions: 100 }, 60),
-    (Load::Steady { partitions: 6, records_per_second: 500 }, 30),
-    (Load::Steady { partitions: 100, records_per_second: 2_000 }, 40),
-    (Load::Steady { partitions: 100, records_per_second: 5_000 }, 40),
+impl Side {
+    const fn flood(name: &'static str, is_kafka: bool) -> Self {
+        Self { name, is_kafka, load: "flood", warm_up_seconds: FLOOD_WARM_UP_SECONDS }
+    }
+
+    const fn variant(name: &'static str, is_kafka: bool, load: &'static str) -> Self {
+        Self { name, is_kafka, load, warm_up_seconds: VARIANT_WARM_UP_SECONDS }
+    }
+}
+
+/// Only the first two sides apply to values that do not shrink.
+const FLOOD_SIDES: [Side; 5] = [
+    Side::flood("kafka-r3-default", true),
+    Side::flood("quipu-r3-synced", false),
+    Side::variant("quipu-r3-memory", false, "flood-memory"),
+    Side::variant("kafka-r3-topic-zstd", true, "flood-topic-zstd"),
+    Side::variant("kafka-r3-client-zstd", true, "flood-client-zstd"),
 ];
 
-/// Compares Kafka and Quipu under each load.
-pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
-    let root = directory.path();
-    let Some((brokers, processes)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
-    let nodes = Nodes::start(runtime, root, 3);
-    for (load, warm_up_seconds) in LOADS {
-        let (name, numbers, comparison) = match load {
-            Load::Flood { partitions } => {
-                let parameters = format!("partitions={partitions}");
-                let numbers = vec![partitions, LOAD.record_bytes];
-                ("flood", numbers, comparison("flood", parameters, 1.5))
-            }
-            Load::Steady { partitions, records_per_second } => {
-                let parameters = format!("partitions={partitions}/rate={records_per_second}");
-                let numbers = vec![partitions, records_per_second, LOAD.record_bytes];
-                // Both sides have the same rate, unless one of them falls behind.
-                ("steady", numbers, comparison("steady", parameters, 0.99))
-            }
-        };
-        let start_warm = |servers, name, warm_up_seconds| {
-            let mut driver = kafka::drive_java(servers, Vec::new(), root, (name, &numbers))?;
-            driver.publish(Duration::from_secs(warm_up_seconds))?;
-            Some(driver)
-        };
-        let Some(mut kafka) = start_warm(&brokers, name, warm_up_seconds) else { return };
-        let Some(mut quipu) = start_warm(&nodes.addresses, name, warm_up_seconds) else { return };
-        let is_flood = matches!(load, Load::Flood { .. });
-        // Only the new client has to become warm.
-        let mut memory =
-            is_flood.then(|| start_warm(&nodes.addresses, "flood-memory", 15)).flatten();
-        let kafka = &mut || lap(&mut kafka, || processes.iter().map(Process::processor_time).sum());
-        let quipu = &mut || lap(&mut quipu, || nodes.processor_time());
-        let memory = &mut || lap(memory.as_mut()?, || nodes.processor_time());
-        let disk = &mut || Some(write_three_files(root));
-        let mut sides: Vec<(&str, TimedLap<'_>)> =
-            vec![("kafka-r3-default", kafka), ("quipu-r3-synced", quipu)];
-        if is_flood {
-            sides.push(("quipu-r3-memory", memory));
-            sides.push(("disk", disk));
+/// Compares JSON events with keys, at the maximum rate and at fixed ones.
+pub(crate) fn with_events(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let Some(clusters) = Clusters::start(directory.path(), runtime, Input::Events) else { return };
+    clusters.flood(board, 100, true, &FLOOD_SIDES);
+    for (partitions, records_per_second, warm_up_seconds) in STEADY_LOADS {
+        let side = |name, is_kafka| Side { name, is_kafka, load: "steady", warm_up_seconds };
+        let sides = [side("kafka-r3-default", true), side("quipu-r3-synced", false)];
+        let numbers = [partitions, records_per_second, LOAD.record_bytes];
+        let parameters = format!("partitions={partitions}/rate={records_per_second}");
+        // Both sides have the same rate, unless one of them falls behind.
+        clusters.race(board, &comparison("steady", parameters, 0.99), &sides, &numbers, None);
+    }
+}
+
+/// Compares log lines without keys.
+pub(crate) fn with_logs(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let Some(clusters) = Clusters::start(directory.path(), runtime, Input::Logs) else { return };
+    clusters.flood(board, 16, false, &FLOOD_SIDES);
+}
+
+/// Compares values with keys that do not shrink.
+pub(crate) fn with_random_bytes(
+    board: &mut Scoreboard,
+    directory: &BenchDirectory,
+    runtime: &Runtime,
+) {
+    let Some(clusters) = Clusters::start(directory.path(), runtime, Input::Random) else { return };
+    clusters.flood(board, 100, true, &FLOOD_SIDES[..2]);
+}
+
+/// Three brokers and three nodes, and the values that they get.
+struct Clusters<'a> {
+    root: &'a Path,
+    brokers: Vec<String>,
+    broker_processes: Vec<Process>,
+    nodes: Nodes,
+    input: Input,
+}
+
+impl<'a> Clusters<'a> {
+    fn start(root: &'a Path, runtime: &Runtime, input: Input) -> Option<Self> {
+        let (brokers, broker_processes) = kafka::start_brokers(&root.join("kafka"), "")?;
+        let nodes = Nodes::start(runtime, root, 3);
+        Some(Self { root, brokers, broker_processes, nodes, input })
+    }
+
+    /// Races producers that send as fast as they can, and the disk.
+    fn flood(&self, board: &mut Scoreboard, partitions: usize, has_keys: bool, sides: &[Side]) {
+        let parameters = format!("{}/partitions={partitions}", self.input.name());
+        let numbers = [partitions, has_keys.into(), LOAD.record_bytes];
+        let disk: TimedLap<'_> = &mut || Some(write_three_files(self.root));
+        self.race(board, &comparison("flood", parameters, 1.5), sides, &numbers, Some(disk));
+    }
+
+    fn race(
+        &self,
+        board: &mut Scoreboard,
+        comparison: &Comparison,
+        sides: &[Side],
+        numbers: &[usize],
+        disk: Option<TimedLap<'_>>,
+    ) {
+        let mut laps = Vec::new();
+        for side in sides {
+            // The driver has printed why it failed, and the other sides go on without it.
+            let Some(mut driver) = self.start_warm(side, numbers) else { continue };
+            laps.push((side.name, move || lap(&mut driver, || self.processor_time(side))));
         }
-        board.race(&comparison, &mut sides, ROUNDS);
+        let mut laps: Vec<_> =
+            laps.iter_mut().map(|(name, lap)| (*name, lap as TimedLap<'_>)).collect();
+        if let Some(disk) = disk {
+            laps.push(("disk", disk));
+        }
+        board.race(comparison, &mut laps, ROUNDS);
+    }
+
+    fn start_warm(&self, side: &Side, numbers: &[usize]) -> Option<Driver> {
+        let servers = if side.is_kafka { &self.brokers } else { &self.nodes.addresses };
+        let values = (self.input, LOAD.record_bytes);
+        let load = (side.load, numbers);
+        let mut driver = kafka::drive_java(servers, Vec::new(), self.root, load, values)?;
+        driver.publish(Duration::from_secs(side.warm_up_seconds))?;
+        Some(driver)
+    }
+
+    fn processor_time(&self, side: &Side) -> Duration {
+        if side.is_kafka {
+            self.broker_processes.iter().map(Process::processor_time).sum()
+        } else {
+            self.nodes.processor_time()
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quipu_benches::inputs::Input;
 use quipu_benches::peers::{Driver, Load, installed};
 use quipu_benches::processes::{Process, free_addresses};
 
@@ -56,9 +57,10 @@ pub(crate) fn drive_java(
     processes: Vec<Process>,
     root: &Path,
     (load, numbers): (&str, &[usize]),
+    values: (Input, usize),
 ) -> Option<Driver> {
     let driver = Path::new(env!("CARGO_MANIFEST_DIR")).join("rivals/drivers/java-clients");
-    Driver::start(&driver, load, numbers, &servers.join(","), processes, root)
+    Driver::start(&driver, load, numbers, values, &servers.join(","), processes, root)
 }
 
 /// Starts a driver that publishes through librdkafka to servers that speak Kafka's protocol. It
@@ -82,7 +84,15 @@ pub(crate) fn drive_as(
 ) -> Option<Driver> {
     let [driver] = installed("Kafka", ["release/quipu-peers"])?;
     let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
-    Driver::start(&driver, kind, &numbers, &servers.join(","), processes, root)
+    Driver::start(
+        &driver,
+        kind,
+        &numbers,
+        (load.input, load.record_bytes),
+        &servers.join(","),
+        processes,
+        root,
+    )
 }
 
 fn start_broker(libraries: &Path, path: &PathBuf, config: &str) -> Option<Process> {

@@ -2,7 +2,7 @@
 //!
 //! The drivers for Python and Go are in `drivers/libraries`. Each side has one producer without
 //! duplicates, and consumes as the only member of a new group. A consumer's time begins with its
-//! first record. Values are random hexadecimal digits, which compress to half their size.
+//! first record.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use quipu::client::{
 use quipu::proto::v1::CreateGroupRequest;
 use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work};
 use quipu_benches::directory::BenchDirectory;
-use quipu_benches::noise::random_bytes;
+use quipu_benches::inputs::Input;
 use quipu_benches::peers::{Driver, installed};
 use quipu_benches::processes::Nodes;
 use tokio::runtime::Runtime;
@@ -26,7 +26,7 @@ const TOPIC: &str = "libraries";
 /// Number of records in a lap.
 const RECORDS: usize = 200_000;
 /// Number of different keys and values, so that no value occurs twice in a batch.
-const VARIANTS: usize = 10_000;
+const VARIANTS: usize = 8_000;
 const ROUNDS: usize = 3;
 
 #[derive(Clone, Copy)]
@@ -110,7 +110,9 @@ impl Bench {
         let Load { value_bytes, has_header, is_compressed, .. } = self.load;
         let numbers = [VARIANTS, value_bytes, has_header.into(), is_compressed.into()];
         let servers = self.nodes.addresses.join(",");
-        Driver::start(program, kind, &numbers, &servers, Vec::new(), self.root.path()).unwrap()
+        let values = (Input::Events, value_bytes);
+        Driver::start(program, kind, &numbers, values, &servers, Vec::new(), self.root.path())
+            .unwrap()
     }
 
     fn comparison(&self, command: &str, target: f64) -> Comparison {
@@ -133,12 +135,9 @@ impl RustDriver {
         let codec = if load.is_compressed { Codec::Zstd } else { Codec::None };
         let config = ProducerConfig { codec, ..ProducerConfig::new(TOPIC) };
         let producer = runtime.block_on(client.producer(config)).unwrap();
-        let mut digits = random_bytes(VARIANTS * load.value_bytes);
-        for digit in &mut digits {
-            *digit = b"0123456789abcdef"[usize::from(*digit % 16)];
-        }
-        let keys = (0..VARIANTS).map(|number| number.to_string());
-        let keys_and_values = keys.zip(digits.chunks(load.value_bytes).map(Vec::from)).collect();
+        let values = Input::Events.values(load.value_bytes);
+        let record = |number: u64| (number.to_string(), values.get(number).to_vec());
+        let keys_and_values = (0..VARIANTS as u64).map(record).collect();
         Self { client, producer, keys_and_values, has_header: load.has_header }
     }
 

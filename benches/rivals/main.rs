@@ -4,7 +4,7 @@
 //! [`PARTS`]. Names select parts: `-- streams queues`. The bench ends with a table of ratios to the
 //! first side of each race, and draws a chart in `target/benchmarks.svg`. Other servers are
 //! included if `benches/rivals/drivers/setup.sh` has installed them. All servers keep their records
-//! during a part, which needs up to 50 GB of disk space.
+//! during a part, which needs up to 50 GB of disk space. `support/inputs.rs` describes the values.
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
@@ -28,6 +28,7 @@ use quipu::client::{ConsumerConfig, NewTopic, OffsetSpec, Producer, ProducerConf
 use quipu::proto::v1::{CreateTopicRequest, ErrorReason};
 use quipu_benches::comparison::{Comparison, Scoreboard, TimedLap, Work};
 use quipu_benches::directory::BenchDirectory;
+use quipu_benches::inputs::Input;
 use quipu_benches::nats::Setup;
 use quipu_benches::peers::{Driver, KILL_AFTER, Load, PAUSE_LAP, longest_pause, send, send_with};
 use quipu_benches::processes::{Nodes, Process};
@@ -38,7 +39,15 @@ use tokio::task::JoinSet;
 
 /// Retention size of each of the sixteen partitions.
 const FEW_KEPT_BYTES: usize = 16 << 20;
-const LOAD: Load = Load { streams: 16, connections: 32, record_bytes: 1024, in_flight: 4_096 };
+const LOAD: Load = Load {
+    streams: 16,
+    connections: 32,
+    record_bytes: 1024,
+    in_flight: 4_096,
+    input: Input::Events,
+};
+/// The values of [`LOAD`], for Kafka's Java client.
+const VALUES: (Input, usize) = (LOAD.input, LOAD.record_bytes);
 const QUEUE_LOAD: Load = Load { streams: 4, connections: 16, in_flight: 16 * 16, ..LOAD };
 const LAP: Duration = Duration::from_secs(3);
 /// Kafka is slow for some seconds after a pause.
@@ -58,8 +67,10 @@ const MANY_KEPT_BYTES: usize = 1 << 20;
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 17] = [
-    ("defaults", defaults::compare),
+const PARTS: [(&str, Part); 19] = [
+    ("defaults", defaults::with_events),
+    ("logs", defaults::with_logs),
+    ("random", defaults::with_random_bytes),
     ("streams", streams),
     ("keys-256", |board, directory, runtime| keys(board, directory, runtime, 256)),
     ("keys-1000", |board, directory, runtime| keys(board, directory, runtime, 1_000)),
@@ -81,6 +92,8 @@ const PARTS: [(&str, Part); 17] = [
 fn main() {
     processes::run_role(&[]);
     let mut board = Scoreboard::default();
+    // This takes time, which must not count for a lap.
+    LOAD.values();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let is_named = |name| std::env::args().any(|argument| argument == name);
     let runs_all = !PARTS.iter().any(|(name, _)| is_named(*name));
@@ -159,7 +172,7 @@ fn keys(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime, p
     let load = Load { streams: partitions as usize, connections: 4, ..LOAD };
     let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
     let kafka = warm_kafka(directory, |servers, brokers, root| {
-        kafka::drive_java(servers, brokers, root, ("keys", &numbers))
+        kafka::drive_java(servers, brokers, root, ("keys", &numbers), VALUES)
     });
     let nodes = Nodes::start(runtime, directory.path(), 3);
     let mut producers = producers(runtime, &nodes, "keyed", partitions, None);
@@ -350,12 +363,13 @@ fn with_kafka_client(board: &mut Scoreboard, directory: &BenchDirectory, runtime
 /// Compares the transactions of eight producers of the Java client. Each has 100 records in two
 /// partitions.
 fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
-    let load = ("transactions", &[8, 100][..]);
+    let load = ("transactions", &[8, 100, 100][..]);
+    let values = (Input::Events, 100);
     let root = directory.path().join(load.0);
     let Some((servers, brokers)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
-    let kafka = warm_up(kafka::drive_java(&servers, brokers, &root, load));
+    let kafka = warm_up(kafka::drive_java(&servers, brokers, &root, load, values));
     let nodes = Nodes::start(runtime, &root, 3);
-    let quipu = warm_up(kafka::drive_java(&nodes.addresses, Vec::new(), &root, load));
+    let quipu = warm_up(kafka::drive_java(&nodes.addresses, Vec::new(), &root, load, values));
     let (Some(mut quipu), Some(mut kafka)) = (quipu, kafka) else { return };
     let sides: &mut [(&str, TimedLap<'_>)] = &mut [
         ("kafka-r3-default", &mut || kafka.publish(LONG_LAP)),
@@ -371,7 +385,7 @@ fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Ru
 fn compaction(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let measure = |servers: &[String], processes, root: &Path| {
         let mut driver =
-            kafka::drive_java(servers, processes, root, ("table", &[100_000, 3_000_000]))?;
+            kafka::drive_java(servers, processes, root, ("table", &[100_000, 3_000_000]), VALUES)?;
         let took = driver.publish(LAP)?.took;
         std::thread::sleep(Duration::from_secs(30));
         let bytes = driver.publish(Duration::ZERO)?.operations;

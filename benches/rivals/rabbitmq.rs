@@ -22,7 +22,15 @@ pub(crate) fn start(root: &Path, load: Load) -> Option<Driver> {
     let root = root.join("rabbitmq");
     let (clients, processes) = start_nodes(&root)?;
     let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
-    Driver::start(&driver, "rabbitmq", &numbers, &clients.join(","), processes, &root)
+    Driver::start(
+        &driver,
+        "rabbitmq",
+        &numbers,
+        (load.input, load.record_bytes),
+        &clients.join(","),
+        processes,
+        &root,
+    )
 }
 
 /// Starts the nodes with directories below `root`. Returns their addresses for clients, and their

@@ -29,5 +29,13 @@ pub(crate) fn start(root: &Path, is_synced: bool, load: Load) -> Option<Driver> 
     let process = Process::start(&server, arguments.as_flattened(), &root.join("server.log"));
     let numbers = [load.streams, load.connections, load.record_bytes, load.in_flight];
     let url = format!("redis://{address}");
-    Driver::start(&driver, "redis", &numbers, &url, vec![process], &root)
+    Driver::start(
+        &driver,
+        "redis",
+        &numbers,
+        (load.input, load.record_bytes),
+        &url,
+        vec![process],
+        &root,
+    )
 }

@@ -7,12 +7,13 @@
 
 pub mod comparison;
 pub mod directory;
+pub mod inputs;
 pub mod nats;
-#[path = "../../src/cli/bench/noise.rs"]
-pub mod noise;
 pub mod peers;
 pub mod processes;
 pub mod stream;
+#[path = "../../src/cli/bench/values.rs"]
+pub mod values;
 pub mod workers;
 
 use std::path::{Path, PathBuf};

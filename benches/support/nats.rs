@@ -47,7 +47,15 @@ pub fn start(root: &Path, setup: Setup, load: Load) -> Option<Driver> {
     }
     let servers: Vec<_> = clients[..replicas].iter().map(|at| format!("nats://{at}")).collect();
     let numbers = [load.streams, replicas, load.connections, load.record_bytes, load.in_flight];
-    Driver::start(&driver, "nats", &numbers, &servers.join(","), processes, &root)
+    Driver::start(
+        &driver,
+        "nats",
+        &numbers,
+        (load.input, load.record_bytes),
+        &servers.join(","),
+        processes,
+        &root,
+    )
 }
 
 fn start_server(server: &Path, path: &PathBuf, config: &str) -> Process {

@@ -10,8 +10,9 @@ use quipu::client::{Consumer, DeliveryFuture, Producer};
 use tokio::task::JoinSet;
 
 use crate::comparison::{Latency, Work};
-use crate::noise::random_bytes as noise;
+use crate::inputs::Input;
 use crate::processes::{Pipes, Process};
+use crate::values::Values;
 
 /// The time for which pauses are measured, and the time after which a server is killed.
 pub const PAUSE_LAP: Duration = Duration::from_secs(25);
@@ -26,6 +27,13 @@ pub struct Load {
     pub record_bytes: usize,
     /// Number of unacknowledged records on all connections together.
     pub in_flight: usize,
+    pub input: Input,
+}
+
+impl Load {
+    pub fn values(self) -> Values {
+        self.input.values(self.record_bytes)
+    }
 }
 
 /// The servers, and the driver that publishes to them.
@@ -36,17 +44,20 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Starts the driver for one kind of server. Returns `None` and prints the reason if it fails.
+    /// Starts the driver for one kind of server. It gets values of some size in a file. Returns
+    /// `None` and prints the reason if it fails.
     pub fn start(
         program: &Path,
         kind: &str,
         numbers: &[usize],
+        (input, value_bytes): (Input, usize),
         servers: &str,
         mut processes: Vec<Process>,
         root: &Path,
     ) -> Option<Self> {
         let mut arguments = vec![kind.to_owned()];
         arguments.extend(numbers.iter().map(usize::to_string));
+        arguments.push(input.write(value_bytes, root).display().to_string());
         arguments.push(servers.to_owned());
         let log = root.join("driver.log");
         let (process, mut driver) = Process::start_with_pipes(program, &arguments, &log);
@@ -137,10 +148,10 @@ pub async fn send_with(producers: &[Producer], load: Load, time: Duration, has_k
 /// Sends one record at a time, and waits until each consumer has it. Counts the deliveries.
 pub async fn fan_out(producer: &Producer, consumers: &mut [Consumer], time: Duration) -> Work {
     let started = Instant::now();
-    let value = noise(1024);
-    let record = Record { value: Some(&value), ..Record::default() };
+    let values = Input::Events.values(1024);
     let mut operations = 0;
     while started.elapsed() < time {
+        let record = Record { value: Some(values.get(operations)), ..Record::default() };
         let stored = producer.send(&record).await.expect("a record is accepted");
         for consumer in &mut *consumers {
             consumer.next().await.expect("a record is delivered");
@@ -169,7 +180,7 @@ pub async fn longest_pause(producer: Producer, partition: u32, end: Instant) -> 
 
 /// Sends records until `end`. Returns their number.
 async fn send_until(producer: Producer, load: Load, end: Instant, first_key: Option<u64>) -> u64 {
-    let value = noise(load.record_bytes);
+    let values = load.values();
     let in_flight = load.in_flight / load.connections;
     let mut waiting: VecDeque<DeliveryFuture> = VecDeque::with_capacity(in_flight);
     let mut sent = 0;
@@ -179,7 +190,7 @@ async fn send_until(producer: Producer, load: Load, end: Instant, first_key: Opt
         }
         let key = first_key.map(|first| u64::to_be_bytes(first + sent));
         let key = key.as_ref().map(|key| &key[..]);
-        let record = Record { key, value: Some(&value), ..Record::default() };
+        let record = Record { key, value: Some(values.get(sent)), ..Record::default() };
         waiting.push_back(producer.send(&record).await.expect("a record is accepted"));
         sent += 1;
     }

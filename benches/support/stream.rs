@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::noise::random_bytes as noise;
+use crate::inputs::Input;
 
 /// Size of a batch, which has records of 1 KiB.
 pub const BATCH_BYTES: usize = 64 << 10;
@@ -26,12 +26,12 @@ pub const RECORDS: u32 = 64;
 const FRAMING_BYTES: usize = 6;
 const CREDIT_BYTES: u32 = 64 << 20;
 
-/// Creates a batch of [`BATCH_BYTES`] bytes with records of 1 KiB.
+/// Creates a batch of [`BATCH_BYTES`] bytes with random records of 1 KiB.
 pub fn batch() -> Bytes {
     let mut builder = BatchBuilder::new(Limits::default());
-    let value = noise(BATCH_BYTES / RECORDS as usize - FRAMING_BYTES);
-    for _ in 0..RECORDS {
-        let record = Record { value: Some(&value), ..Record::default() };
+    let values = Input::Random.values(BATCH_BYTES / RECORDS as usize - FRAMING_BYTES);
+    for n in 0..RECORDS {
+        let record = Record { value: Some(values.get(n.into())), ..Record::default() };
         builder.append(&record).expect("the record is within the limits");
     }
     let batch = builder.build(Codec::None).expect("the batch is within the limits");

@@ -22,7 +22,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::comparison::Work;
-use crate::noise::random_bytes;
 use crate::peers::Load;
 use crate::processes::Nodes;
 
@@ -72,11 +71,10 @@ impl Workers {
     /// Stores a backlog. Then measures how long workers with the default settings need for it.
     pub async fn drain(&self, records: u64) -> Work {
         let producer = self.clients[0].producer(ProducerConfig::new(TOPIC)).await.unwrap();
-        let value = random_bytes(self.load.record_bytes);
-        for _ in 0..records {
-            drop(
-                producer.send(&Record { value: Some(&value), ..Record::default() }).await.unwrap(),
-            );
+        let values = self.load.values();
+        for n in 0..records {
+            let record = Record { value: Some(values.get(n)), ..Record::default() };
+            drop(producer.send(&record).await.unwrap());
         }
         producer.close(Duration::MAX).await.unwrap();
         let started = Instant::now();
@@ -114,11 +112,11 @@ impl ClosedLoop {
     /// Returns the number of acknowledged records.
     async fn run(mut self, end: Instant, asks_ahead: bool) -> u64 {
         let batch = self.load.in_flight / self.load.connections;
-        let value = random_bytes(self.load.record_bytes);
-        let record = Record { value: Some(&value), ..Record::default() };
-        let store = async |partition| {
+        let values = self.load.values();
+        let store = async |partition, first: u64| {
             let mut stored = Vec::with_capacity(batch);
-            for _ in 0..batch {
+            for n in first..first + batch as u64 {
+                let record = Record { value: Some(values.get(n)), ..Record::default() };
                 stored.push(self.producer.send_to(partition, &record).await.unwrap());
             }
             futures_util::future::try_join_all(stored).await.unwrap();
@@ -126,9 +124,9 @@ impl ClosedLoop {
         let mut count = 0;
         while Instant::now() < end {
             let jobs = if asks_ahead {
-                tokio::join!(store(self.partition), self.stream.receive(batch)).1
+                tokio::join!(store(self.partition, count), self.stream.receive(batch)).1
             } else {
-                store(self.partition).await;
+                store(self.partition, count).await;
                 self.stream.receive(batch).await
             };
             let Some(first) = jobs.first() else { continue };

@@ -1,10 +1,15 @@
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+
 import java.io.BufferedReader;
+import java.io.IOException;
 import java.io.InputStreamReader;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.nio.ByteBuffer;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
@@ -36,20 +41,24 @@ import org.apache.kafka.common.serialization.StringSerializer;
  * Loads of Kafka's Java client:
  *
  * <pre>
- * Clients transactions PRODUCERS RECORDS SERVERS
- * Clients table KEYS UPDATES SERVERS
- * Clients keys PARTITIONS PRODUCERS RECORD_BYTES IN_FLIGHT SERVERS
- * Clients flood PARTITIONS RECORD_BYTES SERVERS
- * Clients flood-memory PARTITIONS RECORD_BYTES SERVERS
- * Clients steady PARTITIONS RECORDS_PER_SECOND RECORD_BYTES SERVERS
+ * Clients transactions PRODUCERS RECORDS RECORD_BYTES VALUES SERVERS
+ * Clients table KEYS UPDATES VALUES SERVERS
+ * Clients keys PARTITIONS PRODUCERS RECORD_BYTES IN_FLIGHT VALUES SERVERS
+ * Clients flood PARTITIONS HAS_KEYS RECORD_BYTES VALUES SERVERS
+ * Clients steady PARTITIONS RECORDS_PER_SECOND RECORD_BYTES VALUES SERVERS
  * </pre>
  *
+ * VALUES is a file with one value after the other. A table has values of its own. `flood-memory`
+ * floods a topic of Quipu without syncs. With `flood-topic-zstd` the brokers compress, and with
+ * `flood-client-zstd` the producer does.
+ *
  * For each line `lap MILLISECONDS`, it prints a number of operations and their nanoseconds. The
- * last three loads add the median and the 99th percentile of their latencies, in nanoseconds. For a
+ * last two loads add the median and the 99th percentile of their latencies, in nanoseconds. For a
  * table, `lap 0` prints the size of a replica.
  */
 public class Clients {
     static String servers;
+    static Path valuesFile;
     /** Each load has a topic of its own, so that several loads can use the same servers. */
     static String topic;
     /** The latencies of the current lap in nanoseconds. */
@@ -61,23 +70,32 @@ public class Clients {
     }
 
     public static void main(String[] arguments) throws Exception {
-        int last = arguments.length - 1;
-        int[] numbers = Arrays.stream(arguments, 1, last).mapToInt(Integer::parseInt).toArray();
-        servers = arguments[last];
-        topic = String.join("-", Arrays.copyOf(arguments, last));
+        int end = arguments.length - 2;
+        int[] numbers = Arrays.stream(arguments, 1, end).mapToInt(Integer::parseInt).toArray();
+        valuesFile = Path.of(arguments[end]);
+        servers = arguments[end + 1];
+        topic = String.join("-", Arrays.copyOf(arguments, end));
         // Only the main thread would end the program otherwise.
         Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
         Lap lap = switch (arguments[0]) {
-            case "transactions" -> transactions(numbers[0], numbers[1]);
+            case "transactions" -> transactions(numbers[0], numbers[1], numbers[2]);
             case "table" -> table(numbers[0], numbers[1]);
             case "keys" -> keys(numbers[0], numbers[1], numbers[2], numbers[3]);
             case "flood" -> {
                 createTopic(numbers[0], Map.of());
-                yield flood(numbers[0], numbers[1]);
+                yield flood(numbers[0], numbers[1] == 1, numbers[2], "none");
             }
             case "flood-memory" -> {
                 createTopicWithoutSyncs(numbers[0]);
-                yield flood(numbers[0], numbers[1]);
+                yield flood(numbers[0], numbers[1] == 1, numbers[2], "none");
+            }
+            case "flood-topic-zstd" -> {
+                createTopic(numbers[0], Map.of("compression.type", "zstd"));
+                yield flood(numbers[0], numbers[1] == 1, numbers[2], "none");
+            }
+            case "flood-client-zstd" -> {
+                createTopic(numbers[0], Map.of());
+                yield flood(numbers[0], numbers[1] == 1, numbers[2], "zstd");
             }
             case "steady" -> steady(numbers[0], numbers[1], numbers[2]);
             default -> throw new IllegalArgumentException("unknown load " + arguments[0]);
@@ -159,9 +177,9 @@ public class Clients {
     }
 
     /** Commits transactions with records in two partitions, and counts the transactions. */
-    static Lap transactions(int producers, int records) throws Exception {
+    static Lap transactions(int producers, int records, int recordBytes) throws Exception {
         createTopic(2, Map.of());
-        String value = "x".repeat(100);
+        Values values = Values.read(recordBytes);
         List<Lap> laps = new ArrayList<>();
         while (laps.size() < producers) {
             var producer = producer("transactional.id", "load-" + laps.size());
@@ -171,6 +189,7 @@ public class Clients {
                 for (; System.nanoTime() < end; count++) {
                     producer.beginTransaction();
                     for (int n = 0; n < records; n++) {
+                        String value = new String(values.get(count * records + n), ISO_8859_1);
                         producer.send(new ProducerRecord<>(topic, n % 2, null, value));
                     }
                     producer.commitTransaction();
@@ -188,11 +207,11 @@ public class Clients {
      */
     static Lap keys(int partitions, int producers, int recordBytes, int inFlight) throws Exception {
         createTopic(partitions, Map.of());
-        byte[] value = randomBytes(recordBytes);
+        Values values = Values.read(recordBytes);
         List<Lap> laps = new ArrayList<>();
         while (laps.size() < producers) {
             long firstKey = (long) laps.size() << 32;
-            var producer = defaultProducer(partitions);
+            var producer = readyProducer(partitions, "none");
             laps.add((start, end) -> {
                 var waiting = new ArrayDeque<Future<?>>();
                 long count = 0;
@@ -200,6 +219,7 @@ public class Clients {
                     if (waiting.size() == inFlight / producers) {
                         waiting.remove().get();
                     }
+                    byte[] value = values.get(count);
                     waiting.add(
                             producer.send(new ProducerRecord<>(topic, firstKey + count, value)));
                 }
@@ -216,9 +236,10 @@ public class Clients {
      * One producer sends as fast as its buffer allows. The latency ends at the acknowledgement, and
      * most of it is the time in that buffer.
      */
-    static Lap flood(int partitions, int recordBytes) throws Exception {
-        byte[] value = randomBytes(recordBytes);
-        var producer = defaultProducer(partitions);
+    static Lap flood(int partitions, boolean hasKeys, int recordBytes, String codec)
+            throws Exception {
+        Values values = Values.read(recordBytes);
+        var producer = readyProducer(partitions, codec);
         return (start, end) -> {
             long count = 0;
             for (; System.nanoTime() < end; count++) {
@@ -227,8 +248,8 @@ public class Clients {
                     fail(error);
                     latencies.recordValue(System.nanoTime() - sent);
                 };
-                Long key = count;
-                producer.send(new ProducerRecord<>(topic, key, value), onAcknowledged);
+                Long key = hasKeys ? Long.valueOf(count) : null;
+                producer.send(new ProducerRecord<>(topic, key, values.get(count)), onAcknowledged);
             }
             producer.flush();
             return count;
@@ -242,8 +263,8 @@ public class Clients {
      */
     static Lap steady(int partitions, int recordsPerSecond, int recordBytes) throws Exception {
         createTopic(partitions, Map.of());
-        byte[] noise = randomBytes(recordBytes);
-        var producer = defaultProducer(partitions);
+        Values values = Values.read(recordBytes);
+        var producer = readyProducer(partitions, "none");
         var consumer = consumerAtEnd(partitions);
         long interval = 1_000_000_000L / recordsPerSecond;
         Lap produce = (start, end) -> {
@@ -252,7 +273,7 @@ public class Clients {
                 while (System.nanoTime() < due) {
                     LockSupport.parkNanos(due - System.nanoTime());
                 }
-                byte[] value = ByteBuffer.wrap(noise.clone()).putLong(due).array();
+                byte[] value = ByteBuffer.wrap(values.get(key).clone()).putLong(due).array();
                 producer.send(
                         new ProducerRecord<>(topic, key, value), (metadata, error) -> fail(error));
             }
@@ -272,16 +293,28 @@ public class Clients {
         return together(List.of(produce, consume));
     }
 
-    static byte[] randomBytes(int length) {
-        byte[] bytes = new byte[length];
-        new Random(1).nextBytes(bytes);
-        return bytes;
+    /** The values of the file, which repeat after the last one. */
+    record Values(byte[][] all) {
+        static Values read(int length) throws IOException {
+            byte[] file = Files.readAllBytes(valuesFile);
+            byte[][] all = new byte[file.length / length][];
+            Arrays.setAll(all, n -> Arrays.copyOfRange(file, n * length, (n + 1) * length));
+            return new Values(all);
+        }
+
+        byte[] get(long number) {
+            return all[(int) (number % all.length)];
+        }
     }
 
-    /** Returns a producer with the default settings that has stored a record in each partition. */
-    static KafkaProducer<Long, byte[]> defaultProducer(int partitions) {
-        var producer =
-                new KafkaProducer<>(config(), new LongSerializer(), new ByteArraySerializer());
+    /**
+     * Returns a producer that has stored a record in each partition. With the codec `none`, it has
+     * the default settings.
+     */
+    static KafkaProducer<Long, byte[]> readyProducer(int partitions, String codec) {
+        Map<String, Object> config = config();
+        config.put("compression.type", codec);
+        var producer = new KafkaProducer<>(config, new LongSerializer(), new ByteArraySerializer());
         // If a later batch overtakes the first batch of a producer in a new partition, Kafka
         // refuses the first one for ever.
         for (int partition = 0; partition < partitions; partition++) {

@@ -9,8 +9,8 @@ use quipu_protocol::batch::Record;
 use tokio::task::JoinHandle;
 
 use super::Plan;
-use super::noise::random_bytes;
 use super::report::{Latencies, Report};
+use super::values::Values;
 use crate::connection;
 use crate::output::tell;
 
@@ -67,12 +67,14 @@ impl Load {
         topic: &str,
         zero: Instant,
     ) -> anyhow::Result<Self> {
+        let values = plan.values()?;
         let mut producers = Vec::new();
         for _ in 0..plan.producers {
             let client = Client::new(remote.config()?)?;
             producers.push(client.producer(plan.producer_config(topic)).await?);
         }
-        let worker = |producer| tokio::spawn(Worker::new(plan, producer, zero).run());
+        let worker =
+            |producer| tokio::spawn(Worker::new(plan, values.clone(), producer, zero).run());
         Ok(Self { workers: producers.into_iter().map(worker).collect() })
     }
 
@@ -103,12 +105,14 @@ struct Worker {
     in_flight: usize,
     /// Time between two records at a fixed rate.
     interval: Option<Duration>,
+    values: Values,
+    /// The value that is being sent.
     value: Vec<u8>,
     deliveries: VecDeque<(Instant, DeliveryFuture)>,
 }
 
 impl Worker {
-    fn new(plan: &Plan, producer: Producer, zero: Instant) -> Self {
+    fn new(plan: &Plan, values: Values, producer: Producer, zero: Instant) -> Self {
         let interval = plan.rate.map(|rate| {
             Duration::from_secs(1).mul_f64(f64::from(plan.producers) / f64::from(rate))
         });
@@ -119,7 +123,8 @@ impl Worker {
             seconds: plan.seconds,
             in_flight: plan.in_flight as usize,
             interval,
-            value: random_bytes(plan.record_bytes as usize),
+            values,
+            value: vec![0; plan.record_bytes as usize],
             deliveries: VecDeque::new(),
         }
     }
@@ -132,6 +137,7 @@ impl Worker {
             if intended >= end {
                 break;
             }
+            self.value.copy_from_slice(self.values.get(n.into()));
             self.send(intended, &mut sent).await;
         }
         self.await_acks(0, &mut sent).await;

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use quipu_client::{Client, ProducerConfig};
 use quipu_protocol::proto::v1::CreateTopicRequest;
 use quipu_protocol::types::{parse_duration, parse_size};
@@ -12,12 +13,13 @@ use super::{ExitStatus, connection, progress};
 
 mod commit;
 mod load;
-mod noise;
 mod report;
 mod tail;
+mod values;
 
 use self::load::Load;
 use self::report::Report;
+use self::values::{Content, Values};
 
 #[derive(Debug, clap::Args)]
 #[command(arg_required_else_help = true, after_help = AFTER_HELP)]
@@ -58,6 +60,9 @@ struct Plan {
     /// Size of a record's value
     #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = parse_record_size)]
     record_bytes: u32,
+    /// Content of the values: events (JSON), logs, random, or @FILE, which is cut into values
+    #[arg(long, value_name = "CONTENT", default_value = "events")]
+    values: Content,
     /// Size limit of a batch
     #[arg(long, value_name = "SIZE", default_value = "256KiB",
         value_parser = |text: &str| parse_size(text).map(|bytes| bytes as usize))]
@@ -95,7 +100,11 @@ With --rate, latency is measured from the time a record was due, so it includes 
 earlier records (no coordinated omission). The resolution is about 1 ms. Without --rate, latency
 is measured from the time the record is passed to the producer.
 
+Nodes compress records, so the results depend on the values. A file should be much larger than a
+batch, because its values are sent again and again.
+
 Examples:
+  quipu bench produce --values @orders.jsonl --record-bytes 700
   quipu bench produce --record-bytes 1024 --in-flight 2000
   quipu bench end-to-end --rate 10000 --seconds 30 --partitions 6 --producers 2
   quipu -o json bench produce | jq .latency_ms.p99
@@ -205,6 +214,16 @@ impl Topic {
 }
 
 impl Plan {
+    /// Returns the values to send, and says how far they shrink.
+    fn values(&self) -> anyhow::Result<Values> {
+        let content = &self.values;
+        let values = Values::new(content, self.record_bytes as usize)
+            .with_context(|| format!("cannot use --values {content}"))?;
+        let factor = values.shrink_factor();
+        eprintln!("values: {content}, which shrink {factor:.1} times in batches of 16 KiB");
+        Ok(values)
+    }
+
     fn producer_config(&self, topic: &str) -> ProducerConfig {
         let in_flight_bytes = (self.in_flight as usize) * (self.record_bytes as usize + 256);
         let defaults = self.sending.config(topic);
@@ -221,5 +240,34 @@ fn parse_record_size(text: &str) -> Result<u32, String> {
     match u32::try_from(parse_size(text)?) {
         Ok(bytes @ 8..1_000_000) => Ok(bytes),
         _ => Err("use at least 8 bytes, and less than 1MB".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Real logs and events shrink 4 to 14 times.
+    #[test]
+    fn generated_values_shrink_as_real_ones_do() {
+        for (content, factors) in
+            [(Content::Events, 4.0..7.0), (Content::Logs, 4.0..7.0), (Content::Random, 1.0..1.01)]
+        {
+            let values = Values::new(&content, 1_024).unwrap();
+            let factor = values.shrink_factor();
+            assert!(factors.contains(&factor), "{content} shrink {factor} times");
+            let is_json = |n| serde_json::from_slice::<serde_json::Value>(values.get(n)).is_ok();
+            assert_eq!((0..100).all(is_json), content == Content::Events);
+        }
+    }
+
+    #[test]
+    fn a_file_is_cut_into_values_that_repeat() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "abcdefg").unwrap();
+        let content = Content::File(file.path().to_owned());
+        let values = Values::new(&content, 3).unwrap();
+        assert_eq!([0, 1, 2].map(|number| values.get(number)), [b"abc", b"def", b"abc"]);
+        assert!(Values::new(&content, 8).is_err());
     }
 }

@@ -2,19 +2,20 @@
 
 import asyncio
 import itertools
-import os
 import sys
 import time
 import uuid
+from pathlib import Path
 
 import aiokafka
 import confluent_kafka
 import quipu
 
-KIND, *NUMBERS, SERVERS = sys.argv[1:]
+KIND, *NUMBERS, VALUES_FILE, SERVERS = sys.argv[1:]
 VARIANTS, VALUE_BYTES, HAS_HEADER, IS_COMPRESSED = map(int, NUMBERS)
 TOPIC = "libraries"
-RECORDS = [(b"%d" % n, os.urandom(VALUE_BYTES // 2).hex().encode()) for n in range(VARIANTS)]
+VALUES = Path(VALUES_FILE).read_bytes()
+RECORDS = [(b"%d" % n, VALUES[n * VALUE_BYTES : (n + 1) * VALUE_BYTES]) for n in range(VARIANTS)]
 HEADERS = [("trace", b"0123456789abcdef")] if HAS_HEADER else None
 COMPRESSION = "zstd" if IS_COMPRESSED else None
 

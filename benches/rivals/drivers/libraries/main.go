@@ -5,7 +5,6 @@ package main
 import (
 	"context"
 	"crypto/rand"
-	"encoding/hex"
 	"fmt"
 	"iter"
 	"log"
@@ -29,7 +28,8 @@ var (
 	valueBytes   = must(strconv.Atoi(os.Args[3]))
 	hasHeader    = os.Args[4] == "1"
 	isCompressed = os.Args[5] == "1"
-	servers      = os.Args[6]
+	values       = must(os.ReadFile(os.Args[6]))
+	servers      = os.Args[7]
 )
 
 type record struct{ key, value []byte }
@@ -43,9 +43,7 @@ type library interface {
 func main() {
 	records := make([]record, variants)
 	for number := range records {
-		noise := make([]byte, valueBytes/2)
-		rand.Read(noise)
-		records[number] = record{[]byte(strconv.Itoa(number)), hex.AppendEncode(nil, noise)}
+		records[number] = record{[]byte(strconv.Itoa(number)), values[number*valueBytes:][:valueBytes]}
 	}
 	client := map[string]func() library{
 		"quipu-go":       connectQuipu,

@@ -22,6 +22,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Kafka {
     producer: FutureProducer,
     partition: i32,
+    /// The values that it sends in turn, one after the other.
+    values: Bytes,
 }
 
 /// Creates the topic and the producers. A record is acknowledged by all replicas that are in sync,
@@ -30,6 +32,7 @@ pub(crate) async fn connect(
     servers: &str,
     streams: usize,
     connections: usize,
+    values: &Bytes,
 ) -> anyhow::Result<Vec<Kafka>> {
     let config = config(servers);
     let started = Instant::now();
@@ -39,7 +42,8 @@ pub(crate) async fn connect(
     }
     let producer = |connection: usize| {
         let producer: FutureProducer = config.create().context("cannot create a producer")?;
-        anyhow::Ok(Kafka { producer, partition: (connection % streams) as i32 })
+        let partition = (connection % streams) as i32;
+        anyhow::Ok(Kafka { producer, partition, values: values.clone() })
     };
     let producers: Vec<Kafka> = (0..connections).map(producer).collect::<anyhow::Result<_>>()?;
     while !all_in_sync(producers[0].producer.client(), streams).unwrap_or(false) {
@@ -81,12 +85,15 @@ impl Publisher for Kafka {
     async fn publish(&self, record: Bytes, end: Instant, in_flight: usize) -> anyhow::Result<u64> {
         let mut waiting: VecDeque<DeliveryFuture> = VecDeque::with_capacity(in_flight);
         let mut count = 0;
-        while Instant::now() < end {
+        for value in self.values.chunks_exact(record.len()).cycle() {
+            if Instant::now() >= end {
+                break;
+            }
             if waiting.len() == in_flight {
                 acknowledged(&mut waiting).await?;
             }
             let next = FutureRecord::<(), [u8]>::to(TOPIC).partition(self.partition);
-            let delivery = self.producer.send_result(next.payload(&record[..]));
+            let delivery = self.producer.send_result(next.payload(value));
             waiting.push_back(delivery.map_err(|(error, _)| error)?);
             count += 1;
         }

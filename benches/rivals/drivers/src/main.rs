@@ -1,11 +1,18 @@
 //! Publishes to other servers as the benches send to Quipu: single records, with a fixed number of
 //! unacknowledged ones, through the servers' usual clients.
 //!
-//! `quipu-peers nats STREAMS REPLICAS CONNECTIONS RECORD_BYTES IN_FLIGHT URL,URL,…`,
-//! `quipu-peers rabbitmq STREAMS CONNECTIONS RECORD_BYTES IN_FLIGHT ADDRESS,ADDRESS,…`,
-//! `quipu-peers kafka STREAMS CONNECTIONS RECORD_BYTES IN_FLIGHT ADDRESS,ADDRESS,…` and
-//! `quipu-peers redis STREAMS CONNECTIONS RECORD_BYTES IN_FLIGHT URL` create the streams and print
-//! `ready`. The connections are distributed over the streams. Then they read lines from stdin:
+//! ```text
+//! quipu-peers nats STREAMS REPLICAS CONNECTIONS RECORD_BYTES IN_FLIGHT VALUES URL,URL,…
+//! quipu-peers rabbitmq STREAMS CONNECTIONS RECORD_BYTES IN_FLIGHT VALUES ADDRESS,ADDRESS,…
+//! quipu-peers kafka STREAMS CONNECTIONS RECORD_BYTES IN_FLIGHT VALUES ADDRESS,ADDRESS,…
+//! quipu-peers redis STREAMS CONNECTIONS RECORD_BYTES IN_FLIGHT VALUES URL
+//! ```
+//!
+//! VALUES is a file with one value after the other. `kafka` sends them in turn, because it also
+//! drives Quipu, which compresses. The other servers do not, and get only the first value.
+//!
+//! The commands create the streams and print `ready`. The connections are distributed over the
+//! streams. Then they read lines from stdin:
 //!
 //! * `lap MILLISECONDS` publishes over all connections for this time. It prints the number of
 //!   records and the nanoseconds until the last acknowledgement.
@@ -24,8 +31,6 @@
 #[cfg(feature = "kafka")]
 mod kafka;
 mod nats;
-#[path = "../../../../src/cli/bench/noise.rs"]
-mod noise;
 mod rabbitmq;
 mod redis;
 
@@ -35,6 +40,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use bytes::Bytes;
 
+const USAGE: &str = "usage: quipu-peers nats|kafka|rabbitmq|redis NUMBER… VALUES URL,URL,…";
 /// Time limit for the start of the servers.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -82,50 +88,46 @@ trait Publisher: Send + Sync + 'static {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (numbers, servers) = match arguments.split_first() {
-        Some((_, rest)) if !rest.is_empty() => rest.split_at(rest.len() - 1),
-        _ => anyhow::bail!("usage: quipu-peers nats|kafka|rabbitmq|redis NUMBER… URL,URL,…"),
-    };
+    let [kind, numbers @ .., values, addresses] = arguments.as_slice() else { anyhow::bail!(USAGE) };
+    let values = Bytes::from(std::fs::read(values).context("cannot read the values")?);
     let numbers: Result<Vec<usize>, _> = numbers.iter().map(|text| text.parse()).collect();
     let numbers = numbers.context("invalid number")?;
-    let addresses = &servers[0];
-    match (arguments[0].as_str(), numbers.as_slice()) {
+    match (kind.as_str(), numbers.as_slice()) {
         ("nats", [streams, replicas, connections, record_bytes, in_flight]) => {
             let servers = addresses.split(',').collect();
             let publishers = nats::connect(servers, *streams, *replicas, *connections).await?;
-            serve(publishers, *record_bytes, *in_flight).await
+            serve(publishers, values.slice(..*record_bytes), *in_flight).await
         }
         ("rabbitmq", [streams, connections, record_bytes, in_flight]) => {
             let servers = addresses.split(',').collect();
             let batch = (in_flight / connections).max(1);
             let workers = rabbitmq::connect(servers, *streams, *connections, batch).await?;
-            serve(workers, *record_bytes, *in_flight).await
+            serve(workers, values.slice(..*record_bytes), *in_flight).await
         }
         #[cfg(feature = "kafka")]
         ("kafka-fan-out", [1, consumers, record_bytes, 1]) => {
-            serve(vec![kafka::FanOut::connect(addresses, *consumers).await?], *record_bytes, 1)
+            serve(vec![kafka::FanOut::connect(addresses, *consumers).await?], values.slice(..*record_bytes), 1)
                 .await
         }
         #[cfg(feature = "kafka")]
         ("kafka", [streams, connections, record_bytes, in_flight]) => {
-            let publishers = kafka::connect(addresses, *streams, *connections).await?;
-            serve(publishers, *record_bytes, *in_flight).await
+            let publishers = kafka::connect(addresses, *streams, *connections, &values).await?;
+            serve(publishers, values.slice(..*record_bytes), *in_flight).await
         }
         ("redis", [streams, connections, record_bytes, in_flight]) => {
             let publishers = redis::connect(addresses, *streams, *connections).await?;
-            serve(publishers, *record_bytes, *in_flight).await
+            serve(publishers, values.slice(..*record_bytes), *in_flight).await
         }
-        _ => anyhow::bail!("usage: quipu-peers nats|kafka|rabbitmq|redis NUMBER… URL,URL,…"),
+        _ => anyhow::bail!(USAGE),
     }
 }
 
 /// Executes the lines of stdin.
 async fn serve<P: Publisher>(
     publishers: Vec<P>,
-    record_bytes: usize,
+    record: Bytes,
     in_flight: usize,
 ) -> anyhow::Result<()> {
-    let record = Bytes::from(noise::random_bytes(record_bytes));
     let publishers: Vec<_> = publishers.into_iter().map(std::sync::Arc::new).collect();
     let in_flight = (in_flight / publishers.len()).max(1);
     println!("ready");
