@@ -27,7 +27,7 @@ pub fn to_request(message: ToServer) -> ConsumeRequest {
     ConsumeRequest { message: Some(message) }
 }
 
-async fn consume(
+pub async fn consume(
     client: &mut Client,
     assign: ConsumeAssign,
 ) -> (mpsc::Sender<ConsumeRequest>, Streaming<ConsumeResponse>) {

@@ -25,6 +25,7 @@
 mod admin;
 mod bad_input;
 mod client;
+mod compression;
 mod consume;
 mod floods;
 mod forward;

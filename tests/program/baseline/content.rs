@@ -69,7 +69,7 @@ impl Server {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         let config = ClientConfig {
             tls: Some(tls::authorities(&self.tls)),
             token: Some(tls::admin_token(&self.tls)),

@@ -17,6 +17,7 @@
 
 mod api;
 mod archive;
+mod compression;
 mod content;
 mod earlier;
 mod names;

@@ -25,19 +25,27 @@ impl Value {
         Self { producer: (id >> COUNTER_BITS) as u32, counter }
     }
 
-    /// Encodes the value. Its id determines the length, which is mostly small.
+    /// Encodes the value. Its id determines the length, which is mostly small, and whether the value
+    /// shrinks. So nodes store some batches compressed, and others plain.
     pub fn bytes(self) -> Vec<u8> {
         let random = mix(self.id());
         let filler = match random % 400 {
             0 => 8_000 + (random >> 32) % 24_000,
+            1..=10 => 2_000 + (random >> 32) % 4_000,
             _ => (random >> 32) % 240,
         };
         let mut bytes = Vec::with_capacity(HEAD_BYTES + filler as usize + CRC_BYTES);
         bytes.extend_from_slice(&self.producer.to_le_bytes());
         bytes.extend_from_slice(&self.counter.to_le_bytes());
-        bytes.extend((0..filler).map(|at| (random >> (at % 57)) as u8));
+        let words = (0..).flat_map(|word| mix(random.wrapping_add(word)).to_le_bytes());
+        let mask = if self.shrinks() { 0x03 } else { 0xFF };
+        bytes.extend(words.take(filler as usize).map(|byte| byte & mask));
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         bytes
+    }
+
+    fn shrinks(self) -> bool {
+        mix(!self.id()).is_multiple_of(2)
     }
 
     /// Decodes a value. Returns `None` if the bytes are corrupt.

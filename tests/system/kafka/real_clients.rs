@@ -171,7 +171,8 @@ async fn exchange_records(programs: Vec<Program>) {
     }
     let mut expected = BTreeSet::new();
     for codec in [Codec::None, Codec::Lz4, Codec::Zstd] {
-        let value = format!("{codec:?}").repeat(100);
+        // It is large enough that a node compresses it, unless the producer has.
+        let value: String = (0..1_000).map(|number| format!("{codec:?}{number}")).collect();
         send(&client, codec, "grpc", &value).await;
         expected.insert(format!("grpc {value}"));
     }

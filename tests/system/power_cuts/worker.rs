@@ -335,7 +335,9 @@ impl Worker {
             97..99 => 0,
             _ => self.random.below(50_000),
         };
-        let pattern = self.random.next().to_le_bytes();
+        // Plain batches can repeat themselves, and those that nodes compress look random.
+        let words = if self.random.chance(500) { 1 } else { len.div_ceil(8) };
+        let pattern = Vec::from_iter((0..words).flat_map(|_| self.random.next().to_le_bytes()));
         let payload: Bytes = pattern.into_iter().cycle().take(len as usize).collect();
         let crc = crc32fast::hash(&payload);
         let records = if payload.is_empty() { 0 } else { 1 + self.random.below(4) as u32 };

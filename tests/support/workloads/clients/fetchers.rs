@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quipu::batch::{Limits, Scratch, verify};
-use quipu::proto::v1::{FetchRequest, FetchResponse};
+use quipu::proto::v1::{Codec, FetchRequest, FetchResponse};
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
@@ -33,6 +34,8 @@ pub struct Fetched {
     pub next: u64,
     pub high_watermark: u64,
     pub log_start: u64,
+    /// The first batch. After a read at an even offset, these are the bytes on the disk.
+    pub first_batch: Option<Bytes>,
 }
 
 pub async fn fetch(
@@ -43,6 +46,8 @@ pub async fn fetch(
 ) -> Result<Fetched, Status> {
     let mut request = Request::new(FetchRequest {
         stored_batches: true,
+        // Some reads get the batches that nodes have compressed as they are stored.
+        accepted_codecs: if offset.is_multiple_of(2) { vec![Codec::Zstd.into()] } else { vec![] },
         topic: TOPIC.to_owned(),
         partition,
         offset,
@@ -86,6 +91,7 @@ fn decode(response: &FetchResponse, from: u64) -> Fetched {
         next: response.next_offset,
         high_watermark: response.high_watermark,
         log_start: response.log_start_offset,
+        first_batch: response.batches.first().map(|stored| stored.batch.clone()),
     }
 }
 

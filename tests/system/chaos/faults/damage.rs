@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
+use bytes::Bytes;
 use quipu_testing::files_in;
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::workloads::clients::{Forward, PARTITIONS, connect, fetch};
@@ -64,13 +65,13 @@ impl Schedule {
         Ok(())
     }
 
-    /// Chooses up to `max` records that are not close to a damaged one.
+    /// Chooses up to `max` records that are not close to a damaged one, each with its stored batch.
     async fn choose_records(
         &mut self,
         cluster: &Cluster,
         host: usize,
         max: u64,
-    ) -> Result<Vec<Value>> {
+    ) -> Result<Vec<(Value, Bytes)>> {
         let server = cluster.node(host).addresses.clients;
         let channel = connect(server).await.context("no connection to a healthy node")?;
         let mut client = LogServiceClient::new(channel);
@@ -80,7 +81,7 @@ impl Schedule {
             let partition = self.rng.below(PARTITIONS.into()) as u32;
             let end = fetch(&mut client, partition, 0, Forward::On).await?.high_watermark;
             let Some(end) = end.checked_sub(DISTANCE_MIN).filter(|end| *end > 0) else { continue };
-            let offset = self.rng.below(end);
+            let offset = self.rng.below(end) & !1;
             let damaged = self.damaged.entry(partition).or_default();
             if damaged.iter().any(|other| other.abs_diff(offset) < DISTANCE_MIN) {
                 continue;
@@ -88,7 +89,7 @@ impl Schedule {
             let fetched = fetch(&mut client, partition, offset, Forward::On).await?;
             let Some((_, Some(value))) = fetched.records.first() else { continue };
             damaged.push(offset);
-            values.push(*value);
+            values.extend(fetched.first_batch.map(|batch| (*value, batch)));
             if values.len() == count {
                 break;
             }
@@ -96,14 +97,18 @@ impl Schedule {
         Ok(values)
     }
 
-    /// Flips bits of records in the segments of a host. Compressed records are not found.
-    fn damage_records(&mut self, cluster: &Cluster, host: usize, values: &[Value]) -> Result<()> {
+    /// Flips bits of batches in the segments of a host.
+    fn damage_records(
+        &mut self,
+        cluster: &Cluster,
+        host: usize,
+        values: &[(Value, Bytes)],
+    ) -> Result<()> {
         let segments: Vec<PathBuf> = files_with_extension(cluster, host, "seg");
-        for value in values {
-            let needle = value.bytes();
+        for (value, needle) in values {
             let found = segments.iter().find_map(|path| {
                 let content = fs::read(path).ok()?;
-                let at = content.windows(needle.len()).position(|found| found == needle)?;
+                let at = content.windows(needle.len()).position(|found| found == &needle[..])?;
                 Some((path, at))
             });
             let Some((path, at)) = found else { continue };

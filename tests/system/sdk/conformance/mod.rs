@@ -270,10 +270,11 @@ impl Test {
     }
 
     async fn store_compressed_backlog(&self) {
-        for codec in [Codec::Lz4, Codec::Zstd] {
+        // The nodes compress the plain batches.
+        for codec in [Codec::None, Codec::Lz4, Codec::Zstd, Codec::None] {
             let config = ProducerConfig { codec, ..ProducerConfig::new(TOPIC) };
             let producer = self.client.producer(config).await.unwrap();
-            for number in 0..BACKLOG as u32 / 2 {
+            for number in 0..BACKLOG as u32 / 4 {
                 let value = format!("order-{number}-of-the-backlog");
                 let record = Record { value: Some(value.as_bytes()), ..Record::default() };
                 drop(producer.send_to(number % PARTITIONS, &record).await.unwrap());
