@@ -247,11 +247,11 @@ fn parse_record_size(text: &str) -> Result<u32, String> {
 mod tests {
     use super::*;
 
-    /// Real logs and events shrink 4 to 14 times.
+    /// The logs of Loghub shrink 5 to 12 times, and the values stay at the lower end of that.
     #[test]
     fn generated_values_shrink_as_real_ones_do() {
         for (content, factors) in
-            [(Content::Events, 4.0..7.0), (Content::Logs, 4.0..7.0), (Content::Random, 1.0..1.01)]
+            [(Content::Events, 4.0..6.0), (Content::Logs, 4.0..6.0), (Content::Random, 1.0..1.01)]
         {
             let values = Values::new(&content, 1_024).unwrap();
             let factor = values.shrink_factor();

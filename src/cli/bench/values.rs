@@ -176,11 +176,14 @@ impl Generator {
         let mut event = format!(
             concat!(
                 r#"{{"type":"order.{}","time_ms":{},"id":"{:016x}","schema_version":3,"#,
-                r#""source":"checkout-service","customer":{{"id":{},"city":"{}","#,
+                r#""trace_id":"{:016x}{:016x}","source":"checkout-service","#,
+                r#""customer":{{"id":{},"city":"{}","#,
                 r#""is_member":{},"user_agent":"{}"}},"currency":"EUR","items":["#
             ),
             self.pick(&STATES),
             self.tick(),
+            self.next(),
+            self.next(),
             self.next(),
             self.skewed(1_000_000),
             self.pick(&CITIES),
@@ -193,7 +196,7 @@ impl Generator {
             let item = format!(
                 concat!(
                     r#"{}{{"sku":"P-{:05}","name":"{} {}","quantity":{},"unit_price":{}.99,"#,
-                    r#""warehouse":"{}","is_gift":false}}"#
+                    r#""warehouse":"{}","lot":{},"is_gift":false}}"#
                 ),
                 separator,
                 product,
@@ -202,6 +205,7 @@ impl Generator {
                 1 + self.skewed(4),
                 product % 97,
                 self.pick(&CITIES),
+                self.next() % 100_000_000,
             );
             if event.len() + item.len() + END.len() > bytes_max {
                 return event + END;
@@ -225,6 +229,7 @@ impl Generator {
         let clock = [seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60];
         write!(log, "2026-01-01 {:02}:{:02}:{:02}", clock[0], clock[1], clock[2])?;
         write!(log, ",{:03} [worker-{}] ", time_ms % 1_000, self.skewed(8))?;
+        write!(log, "request={:012x} ", self.next() >> 16)?;
         let host = self.skewed(40);
         let number = self.skewed(100_000);
         match self.skewed(5) {
