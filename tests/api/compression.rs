@@ -1,9 +1,11 @@
 //! Batches that nodes compress.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quipu::api::Limits;
+use quipu::batch::kafka::{Format, Place, SNAPPY, to_kafka};
 use quipu::batch::{
-    BatchBuilder, Codec, Limits as BatchLimits, Record, codec_of, payload_crc, plain_bytes,
+    BatchBuilder, Codec, Limits as BatchLimits, Record, Scratch, codec_of, payload_crc,
+    plain_bytes, verify,
 };
 use quipu::cluster::command::TopicConfig;
 use quipu::kafka::messages::apis::Api;
@@ -308,4 +310,34 @@ async fn conditions_and_transactions_work_with_compressed_batches() {
         fetched.batches.iter().map(|stored| codec_of(&stored.batch)).eq([Codec::Zstd; 4])
     })
     .await;
+}
+
+/// franz-go uses snappy by default.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kafka_batch_with_snappy_is_stored_with_zstd_and_fetched_with_snappy() {
+    let cluster = Cluster::single_node().await;
+    cluster.topic("t", 1).await;
+    let batch = plain(&lines(0..100));
+    let mut scratch = Scratch::default();
+    let verified = verify(&batch, None, &BatchLimits::STORED, &mut scratch).unwrap();
+    let place = Place { base_offset: 0, leader_epoch: 0, append_time_ms: 1_700_000_000_000 };
+    let mut sent = BytesMut::new();
+    to_kafka(
+        &verified,
+        place,
+        Format { codec: SNAPPY, ..Format::default() },
+        0,
+        usize::MAX,
+        &mut sent,
+    );
+    let mut kafka_client = kafka::Client::connect(cluster.nodes[0].address).await.unwrap();
+    assert_eq!(produce_as_kafka(&mut kafka_client, sent.clone().freeze()).await, (0, 0));
+
+    let mut client = cluster.nodes[0].client().await;
+    assert_eq!(codec_of(&stored_at(&mut client, "t", 0).await.batch), Codec::Zstd);
+    let stored = client.fetch(fetch_at("t", 0, &[])).await.unwrap().into_inner().batches.remove(0);
+    assert_eq!((codec_of(&stored.batch), payload_crc(&stored.batch)), (Codec::None, stored.crc));
+    let fetched = kafka::fetch(&mut kafka_client, "t", 0).await.unwrap().records.unwrap();
+    // Only the leader epoch in the header differs.
+    assert_eq!(fetched[16..], sent[16..]);
 }

@@ -146,8 +146,9 @@ pub fn values_of(records: &Bytes) -> Vec<(i64, String)> {
             rest.split_at(12 + u32::from_be_bytes(rest[8..12].try_into().unwrap()) as usize);
         rest = after;
         let mut scratch = Scratch::default();
-        let converted =
-            from_kafka(batch, &Limits::STORED, Times::OfProducer, &mut scratch).unwrap().batch;
+        let converted = from_kafka(batch, &Limits::STORED, Times::OfProducer, None, &mut scratch)
+            .unwrap()
+            .batch;
         for record in verify(&converted, None, &Limits::STORED, &mut scratch).unwrap().records() {
             let value = String::from_utf8_lossy(record.value.unwrap_or_default()).into_owned();
             values.push((base_offset + i64::from(record.offset_delta), value));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
-use quipu_protocol::batch::{Codec, Scratch, Summary, compress_by_node};
+use quipu_protocol::batch::{Scratch, Summary, Uncompressed, compress_by_node};
 use quipu_protocol::types::{Level, LogId};
 
 use crate::counters::TopicCounters;
@@ -55,7 +55,7 @@ pub(super) struct Compression {
 }
 
 impl Compression {
-    /// Decides whether to compress a plain batch of about `bytes` bytes.
+    /// Decides whether to compress a batch of about `bytes` plain bytes.
     pub(super) fn of(context: &Context, target: &PartitionRef, bytes: usize) -> Option<Self> {
         // Workers lease a few records at a time, and each lease would decompress a whole batch.
         if bytes < BATCH_BYTES_MIN || target.config.is_kept_until_consumed {
@@ -70,18 +70,14 @@ impl Compression {
         topic.misses.admit().then_some(Self { log: target.log, topic })
     }
 
-    /// Replaces a valid batch and its summary if the batch shrinks. Its checksum stays `crc`.
+    /// Returns the compressed batch, which has the same checksum, and its summary, or `None` if the
+    /// batch does not shrink.
     pub(super) fn apply(
-        self,
-        batch: &mut Bytes,
-        summary: &mut Summary,
-        crc: u32,
+        &self,
+        batch: Uncompressed<'_>,
         scratch: &mut Scratch,
-    ) {
-        if summary.codec != Codec::None {
-            return;
-        }
-        let compressed = compress_by_node(batch, *summary, crc, scratch).unwrap_or_else(|error| {
+    ) -> Option<(Bytes, Summary)> {
+        let compressed = compress_by_node(batch, scratch).unwrap_or_else(|error| {
             tracing::error!(
                 log = %self.log,
                 %error,
@@ -91,9 +87,7 @@ impl Compression {
             None
         });
         self.topic.misses.count(compressed.is_some());
-        if let Some(compressed) = compressed {
-            (*batch, *summary) = compressed;
-        }
+        compressed
     }
 }
 

@@ -23,7 +23,7 @@ use quipu_engine::partition::{
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
 use quipu_protocol::batch::{
-    self, Scratch, Summary, Verified, decompressed_bytes, payload_crc, received_bytes,
+    self, Scratch, Summary, Uncompressed, Verified, decompressed_bytes, payload_crc, received_bytes,
 };
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{
@@ -284,9 +284,10 @@ fn admit(
         return context.compute(0, validate);
     };
     context.compute(request.batch.len(), move |scratch| {
-        let mut admitted = validate(scratch)?;
-        compression.apply(&mut admitted.batch, &mut admitted.summary, admitted.crc, scratch);
-        Ok(admitted)
+        let Admitted { batch, summary, crc } = validate(scratch)?;
+        let uncompressed = Uncompressed { plain: &batch, summary, crc, head: &[] };
+        let (batch, summary) = compression.apply(uncompressed, scratch).unwrap_or((batch, summary));
+        Ok(Admitted { batch, summary, crc })
     })
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use quipu_engine::partition::PendingAppend;
-use quipu_protocol::batch::{Limits, Scratch, kafka, verify};
+use quipu_protocol::batch::{Limits, Scratch, Uncompressed, kafka, verify};
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{Acks, ErrorReason, KafkaBatch, ProduceRequest, ProducerSequence};
 use quipu_protocol::types::{LogId, NodeId};
@@ -64,20 +64,22 @@ pub(crate) async fn convert(
     }
     context.clients().check_space(target.topic())?;
     let mut limits = batch_limits(&target.config);
+    let bytes = kafka::plain_bytes(&records);
+    let mut compression = None;
+    // A larger batch must not meet the limit by means of the node's compression.
     if records.len() <= limits.batch_bytes_max as usize {
         limits = converted_limits(&target.config, kafka::is_compressed(&records));
+        compression = Compression::of(context, &target, bytes);
     }
-    let bytes = kafka::plain_bytes(&records);
     let rule = EventTimes::of(context, target.topic());
-    let is_plain = !kafka::is_compressed(&records);
-    let compression = if is_plain { Compression::of(context, &target, bytes) } else { None };
     let convert = move |scratch: &mut Scratch| {
-        let mut converted = kafka::from_kafka(&records, &limits, times, scratch)?;
+        let compress = |batch: Uncompressed<'_>, scratch: &mut Scratch| {
+            compression.as_ref()?.apply(batch, scratch)
+        };
+        let compress = compression.is_some().then_some::<kafka::Compress<'_>>(&compress);
+        let converted = kafka::from_kafka(&records, &limits, times, compress, scratch)?;
         if let Some(rule @ EventTimes::Limited { .. }) = rule {
             rule.check(&verify(&converted.batch, None, &Limits::STORED, scratch)?)?;
-        }
-        if let Some(compression) = compression {
-            compression.apply(&mut converted.batch, &mut converted.summary, converted.crc, scratch);
         }
         Ok(converted)
     };

@@ -60,6 +60,12 @@ impl BatchBuilder {
         self.plain.len()
     }
 
+    /// Returns the batch so far without compression.
+    #[cfg(feature = "server")]
+    pub(super) fn plain(&self) -> &[u8] {
+        &self.plain
+    }
+
     /// Returns by how many bytes `record` would make the batch grow without compression.
     pub fn growth_bytes(record: &Record<'_>) -> usize {
         length_delimited_bytes(record_bytes(record))
@@ -135,13 +141,20 @@ pub(super) fn compressed(
     record_count: u32,
     plain: &[u8],
 ) -> Result<Option<BytesMut>, Error> {
-    let batch = wrap(codec, record_count, plain.len(), &compress(codec, plain)?);
+    let batch = wrap(&[], codec, record_count, plain.len(), &compress(codec, plain)?);
     Ok((batch.len() < plain.len()).then_some(batch))
 }
 
-/// Encodes a compressed batch around its frame.
-pub(super) fn wrap(codec: Codec, record_count: u32, plain_bytes: usize, frame: &[u8]) -> BytesMut {
+/// Encodes a compressed batch around its frame. `head` has encoded fields for its beginning.
+pub(super) fn wrap(
+    head: &[u8],
+    codec: Codec,
+    record_count: u32,
+    plain_bytes: usize,
+    frame: &[u8],
+) -> BytesMut {
     let mut batch = BytesMut::with_capacity(frame.len() + 32);
+    batch.put_slice(head);
     put_varint_field(&mut batch, batch_field::CODEC, codec.number());
     put_varint_field(&mut batch, batch_field::RECORD_COUNT, record_count.into());
     put_varint_field(&mut batch, batch_field::UNCOMPRESSED_BYTES, plain_bytes as u64);

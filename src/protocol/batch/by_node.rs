@@ -1,4 +1,5 @@
-//! The form in which a node stores a batch that it has received without compression.
+//! The form in which a node stores a batch that it has received without compression, or from a
+//! Kafka client with a weak codec.
 //!
 //! It is an ordinary Zstandard batch that ends with a *seal*: field 14 of `RecordBatch`, a
 //! `fixed32`. The seal tells such a batch from one that its producer has compressed, so that
@@ -28,16 +29,27 @@ const RATIO_MAX: usize = 100;
 /// The polynomial of CRC-32, with its lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0xEDB8_8320;
 
-/// Compresses a valid plain batch, whose checksum is `crc`. Returns the result, which has the same
-/// checksum, and its summary, or `None` if the batch should stay plain.
+/// A valid plain batch that a node is about to store.
+#[derive(Debug, Clone, Copy)]
+pub struct Uncompressed<'a> {
+    /// The encoded batch.
+    pub plain: &'a [u8],
+    /// The properties of `plain`.
+    pub summary: Summary,
+    /// The CRC-32 of `plain`.
+    pub crc: u32,
+    /// Encoded fields with which the compressed batch must begin.
+    pub head: &'a [u8],
+}
+
+/// Compresses a batch. Returns the result, which has the same checksum, and its summary, or `None`
+/// if the batch should stay as it is.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if the result does not decode to `plain`, which is a fault of the codec or of
-/// the hardware.
+/// [`Error::Corrupt`] if the result does not decode to the batch, which is a fault of the codec or
+/// of the hardware.
 pub fn compress_by_node(
-    plain: &[u8],
-    summary: Summary,
-    crc: u32,
+    Uncompressed { plain, summary, crc, head }: Uncompressed<'_>,
     scratch: &mut Scratch,
 ) -> Result<Option<(Bytes, Summary)>, Error> {
     assert_eq!(summary.codec, Codec::None, "only a plain batch can be compressed");
@@ -46,7 +58,7 @@ pub fn compress_by_node(
     if frame.len() * RATIO_MAX < plain.len() {
         return Ok(None);
     }
-    let mut batch = wrap(Codec::Zstd, summary.record_count, plain.len(), frame);
+    let mut batch = wrap(head, Codec::Zstd, summary.record_count, plain.len(), frame);
     seal(&mut batch, crc);
     // DURABILITY: no reader has seen the compressed bytes yet. If they were wrong, acknowledged
     // records would be lost. The plain batch is valid, so equal bytes need no further check.
@@ -111,7 +123,9 @@ mod tests {
     fn compressed(plain: &[u8]) -> Option<(Bytes, Summary)> {
         let mut scratch = Scratch::default();
         let verified = verify(plain, None, &Limits::default(), &mut scratch).unwrap();
-        compress_by_node(plain, verified.summary(), verified.crc(), &mut scratch).unwrap()
+        let batch =
+            Uncompressed { plain, summary: verified.summary(), crc: verified.crc(), head: &[] };
+        compress_by_node(batch, &mut scratch).unwrap()
     }
 
     proptest! {

@@ -21,7 +21,7 @@
 //! [`to_kafka`] compresses with that codec again.
 //!
 //! # Invariants
-//! * Equal Kafka batches convert to equal bytes, so that retries can be recognized.
+//! * Equal Kafka batches convert to equal records, so that retries can be recognized.
 
 use std::io::{Read, Write as _};
 use std::ops::Range;
@@ -31,7 +31,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use super::compress;
 use super::error::{Error, Fault, Measure};
 use super::skim::{Summary, Verified, corrupt, decompressed_bytes, payload_crc, verify};
-use super::{BatchBuilder, Codec, Limits, Record, RecordView, Scratch, lz4};
+use super::{BatchBuilder, Codec, Limits, Record, RecordView, Scratch, Uncompressed, lz4};
 
 const FORMAT: u8 = 2;
 /// The position after the field with the length.
@@ -76,8 +76,7 @@ const PLAIN_BYTES_FIRST: usize = 64 << 10;
 /// A batch of a Kafka producer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KafkaBatch {
-    /// The same records in Quipu's format, as a valid batch. Equal Kafka batches become equal
-    /// bytes.
+    /// The same records in Quipu's format, as a valid batch.
     pub batch: Bytes,
     /// The properties of `batch`.
     pub summary: Summary,
@@ -90,6 +89,9 @@ pub struct KafkaBatch {
     /// False if a record has no key.
     pub has_all_keys: bool,
 }
+
+/// Compresses a batch as [`compress_by_node`](super::compress_by_node) does.
+pub type Compress<'a> = &'a dyn Fn(Uncompressed<'_>, &mut Scratch) -> Option<(Bytes, Summary)>;
 
 /// The producer of a Kafka batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,12 +159,16 @@ pub fn plain_bytes(bytes: &[u8]) -> usize {
 
 /// Checks and converts the batch of a Kafka producer. `scratch` receives the decompressed result.
 ///
+/// `compress` gets the first try with records that would be stored plain or with LZ4, which shrinks
+/// them far less. Some clients use snappy by default.
+///
 /// # Errors
 /// Any [`Error`].
 pub fn from_kafka(
     bytes: &[u8],
     limits: &Limits,
     times: Times,
+    compress: Option<Compress<'_>>,
     scratch: &mut Scratch,
 ) -> Result<KafkaBatch, Error> {
     let header = Header::read(bytes)?;
@@ -198,32 +204,41 @@ pub fn from_kafka(
     if !input.0.is_empty() {
         return Err(invalid("bytes follow the last record"));
     }
-    let mut batch = builder.build(stored_codec(codec))?;
-    if decompressed_bytes(&batch).is_some() {
-        batch = [&[PRODUCER_CODEC_KEY, codec as u8], &batch[..]].concat().into();
-    }
-    let (summary, crc) = match decompressed_bytes(&batch) {
-        // The builder has checked each record.
-        None => (
-            Summary::plain(header.record_count, batch.len() as u32, latest_event_ms),
-            payload_crc(&batch),
-        ),
-        // DURABILITY: no reader has seen the compressed bytes yet. If they were wrong, records that
-        // the server acknowledges would be lost.
-        Some(_) => {
-            let verified = verify(&batch, None, limits, scratch)?;
-            (verified.summary(), verified.crc())
-        }
-    };
-    let is_transactional = header.attributes & TRANSACTIONAL != 0;
-    Ok(KafkaBatch {
+    let head: &[u8] = if codec == 0 { &[] } else { &[PRODUCER_CODEC_KEY, codec as u8] };
+    // The builder has checked each record.
+    let summary =
+        Summary::plain(header.record_count, builder.encoded_bytes() as u32, latest_event_ms);
+    let converted = |batch, summary, crc| KafkaBatch {
         batch,
         summary,
         crc,
         producer: header.producer,
-        is_transactional,
+        is_transactional: header.attributes & TRANSACTIONAL != 0,
         has_all_keys,
-    })
+    };
+    // Readers without zstd get the plain batch, so that must be within the limit.
+    if let Some(compress) = compress
+        && stored_codec(codec) != Codec::Zstd
+        && summary.payload_bytes <= limits.batch_bytes_max
+    {
+        let plain = builder.plain();
+        let crc = payload_crc(plain);
+        if let Some((batch, summary)) =
+            compress(Uncompressed { plain, summary, crc, head }, scratch)
+        {
+            return Ok(converted(batch, summary, crc));
+        }
+    }
+    let batch = builder.build(stored_codec(codec))?;
+    if decompressed_bytes(&batch).is_none() {
+        let crc = payload_crc(&batch);
+        return Ok(converted(batch, summary, crc));
+    }
+    let batch = Bytes::from([head, &batch[..]].concat());
+    // DURABILITY: no reader has seen the compressed bytes yet. If they were wrong, records that the
+    // server acknowledges would be lost.
+    let verified = verify(&batch, None, limits, scratch)?;
+    Ok(converted(batch.clone(), verified.summary(), verified.crc()))
 }
 
 /// Returns true if two stored batches have the same keys and values, and with `compares_headers`

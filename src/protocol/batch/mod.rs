@@ -42,7 +42,9 @@ use std::fmt;
 
 pub use build::{BatchBuilder, Header, Record};
 #[cfg(feature = "server")]
-pub use by_node::{as_received, compress_by_node, is_compressed_by_node, received_bytes};
+pub use by_node::{
+    Uncompressed, as_received, compress_by_node, is_compressed_by_node, received_bytes,
+};
 pub use compress::Scratch;
 pub use error::{Error, Fault, Measure};
 pub use line::{HeaderLine, HexOrText, RecordLine};

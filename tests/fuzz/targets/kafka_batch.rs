@@ -22,11 +22,11 @@ pub(crate) fn run(input: &[u8]) {
         signed[17..21].copy_from_slice(&crc.to_be_bytes());
     }
     let mut scratch = Scratch::default();
-    let Ok(converted) = from_kafka(&signed, &LIMITS, Times::OfProducer, &mut scratch) else {
+    let Ok(converted) = from_kafka(&signed, &LIMITS, Times::OfProducer, None, &mut scratch) else {
         return;
     };
     assert_eq!(
-        from_kafka(&signed, &LIMITS, Times::OfProducer, &mut scratch).as_ref(),
+        from_kafka(&signed, &LIMITS, Times::OfProducer, None, &mut scratch).as_ref(),
         Ok(&converted)
     );
     let verified = verify(&converted.batch, Some(converted.crc), &LIMITS, &mut scratch);
@@ -37,7 +37,7 @@ pub(crate) fn run(input: &[u8]) {
     let end = to_kafka(&verified, place, Format::default(), 0, usize::MAX, &mut back);
     assert_eq!(end, 7 + u64::from(verified.summary().record_count));
     let mut other = Scratch::default();
-    let again = from_kafka(&back, &Limits::default(), Times::OfProducer, &mut other);
+    let again = from_kafka(&back, &Limits::default(), Times::OfProducer, None, &mut other);
     let again = again.expect("a batch of the server is valid");
     let again = verify(&again.batch, None, &Limits::default(), &mut other).expect("it is valid");
     for (one, two) in verified.records().zip(again.records()) {

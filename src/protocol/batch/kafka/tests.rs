@@ -66,7 +66,7 @@ fn sign(batch: &mut [u8]) {
 }
 
 fn convert(batch: &[u8]) -> Result<KafkaBatch, Error> {
-    from_kafka(batch, &Limits::default(), Times::OfProducer, &mut Scratch::default())
+    from_kafka(batch, &Limits::default(), Times::OfProducer, None, &mut Scratch::default())
 }
 
 fn error_of(batch: &[u8]) -> Error {
