@@ -29,7 +29,9 @@ type ReceiveRequest struct {
 	// The name of the queue.
 	Group string `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The maximum number of records, at most 1,000. 0 means 1, so that no record waits in one worker
-	// while another one is idle. A record that has failed before is delivered on its own.
+	// while another one is idle. A record is delivered on its own after its lease has expired, and
+	// for the last of several attempts. If a lease of several records expires, none of them becomes a
+	// dead letter.
 	MaxRecords uint32 `protobuf:"varint,2,opt,name=max_records,json=maxRecords,proto3" json:"max_records,omitempty"`
 	// The lease duration in milliseconds, 1,000 to 43,200,000. 0 means 30,000.
 	LeaseMs uint64 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
@@ -47,7 +49,10 @@ type ReceiveRequest struct {
 	Repetition uint32 `protobuf:"varint,8,opt,name=repetition,proto3" json:"repetition,omitempty"`
 	// Returns dead letters, without waiting if there are none. They remain dead letters until they
 	// are finished, even after a Nack or an expired lease.
-	DeadLetters   bool `protobuf:"varint,9,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	DeadLetters bool `protobuf:"varint,9,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	// Set this if the worker is busy, and will start the records later. The call then receives no
+	// record that must be delivered on its own, and the expiry of its lease creates no dead letter.
+	Prefetch      bool `protobuf:"varint,10,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -134,6 +139,13 @@ func (x *ReceiveRequest) GetRepetition() uint32 {
 func (x *ReceiveRequest) GetDeadLetters() bool {
 	if x != nil {
 		return x.DeadLetters
+	}
+	return false
+}
+
+func (x *ReceiveRequest) GetPrefetch() bool {
+	if x != nil {
+		return x.Prefetch
 	}
 	return false
 }
@@ -1529,7 +1541,7 @@ var File_quipu_v1_queue_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\n" +
-	"\x14quipu/v1/queue.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\x89\x02\n" +
+	"\x14quipu/v1/queue.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x14quipu/v1/error.proto\x1a\x15quipu/v1/record.proto\"\xa5\x02\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1f\n" +
 	"\vmax_records\x18\x02 \x01(\rR\n" +
@@ -1542,7 +1554,9 @@ const file_quipu_v1_queue_proto_rawDesc = "" +
 	"\n" +
 	"repetition\x18\b \x01(\rR\n" +
 	"repetition\x12!\n" +
-	"\fdead_letters\x18\t \x01(\bR\vdeadLettersB\n" +
+	"\fdead_letters\x18\t \x01(\bR\vdeadLetters\x12\x1a\n" +
+	"\bprefetch\x18\n" +
+	" \x01(\bR\bprefetchB\n" +
 	"\n" +
 	"\b_wait_ms\"\xff\x01\n" +
 	"\bDelivery\x12\x18\n" +

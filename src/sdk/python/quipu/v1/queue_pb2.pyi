@@ -10,7 +10,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ReceiveRequest(_message.Message):
-    __slots__ = ("group", "max_records", "lease_ms", "wait_ms", "call_id", "is_repeated", "repetition", "dead_letters")
+    __slots__ = ("group", "max_records", "lease_ms", "wait_ms", "call_id", "is_repeated", "repetition", "dead_letters", "prefetch")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     MAX_RECORDS_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,7 @@ class ReceiveRequest(_message.Message):
     IS_REPEATED_FIELD_NUMBER: _ClassVar[int]
     REPETITION_FIELD_NUMBER: _ClassVar[int]
     DEAD_LETTERS_FIELD_NUMBER: _ClassVar[int]
+    PREFETCH_FIELD_NUMBER: _ClassVar[int]
     group: str
     max_records: int
     lease_ms: int
@@ -27,7 +28,8 @@ class ReceiveRequest(_message.Message):
     is_repeated: bool
     repetition: int
     dead_letters: bool
-    def __init__(self, group: _Optional[str] = ..., max_records: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., call_id: _Optional[int] = ..., is_repeated: _Optional[bool] = ..., repetition: _Optional[int] = ..., dead_letters: _Optional[bool] = ...) -> None: ...
+    prefetch: bool
+    def __init__(self, group: _Optional[str] = ..., max_records: _Optional[int] = ..., lease_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., call_id: _Optional[int] = ..., is_repeated: _Optional[bool] = ..., repetition: _Optional[int] = ..., dead_letters: _Optional[bool] = ..., prefetch: _Optional[bool] = ...) -> None: ...
 
 class Delivery(_message.Message):
     __slots__ = ("receipt", "record", "attempt", "topic", "partition", "offset", "append_time_ms", "redelivered")
