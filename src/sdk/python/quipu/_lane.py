@@ -92,6 +92,8 @@ class Lane:
     def __init__(self, destination: Destination) -> None:
         self.batches: deque[Batch] = deque()
         self.is_scheduled = False
+        self.compression_ratio = 1.0
+        """The factor by which the records of the last call shrank. That call sets it."""
         self._to = destination
         self._sequence = ProducerSequence(producer_id=destination.producer_id)
         # True if a batch with the present sequence number may still arrive at the partition.
@@ -126,6 +128,8 @@ class Lane:
         """Stores records in one call, and returns the offset of the first one."""
         request = ProduceRequest(topic=self._to.topic, partition=batch.partition)
         fill_batch(request.batch, records, self._to.compress)
+        plain_bytes = request.batch.uncompressed_bytes
+        self.compression_ratio = plain_bytes / len(request.batch.compressed) if plain_bytes else 1
         while True:
             if self._time_left() <= 0 or not self._to.is_wanted():
                 text = f"the cluster accepted no records for {self._to.delivery_timeout:g} s"

@@ -366,7 +366,7 @@ class Sender:
             lane = self._ready.popleft()
             batch = lane.batches[0]
             first, records = batch.sent, batch.records[batch.sent :]
-            bytes_max = self._to.connection.window.bytes_max // 2
+            bytes_max = self._to.connection.window.bytes_max // 2 * lane.compression_ratio
             if batch.bytes > bytes_max:
                 fitting = bisect_right(list(accumulate(map(len, records))), bytes_max)
                 del records[max(fitting, 1) :]

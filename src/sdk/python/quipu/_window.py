@@ -60,7 +60,7 @@ class Window:
         finally:
             with self._changed:
                 self._sent.remove(request)
-                self._adapt(load, time.monotonic() - request.sent_at, is_answered)
+                self._adapt(size, load, time.monotonic() - request.sent_at, is_answered)
                 self._changed.notify_all()
 
     def _wait_for_turn(self, request: _Request, deadline: float) -> None:
@@ -78,9 +78,13 @@ class Window:
         oldest = time.monotonic() - _COUNTS_FOR
         return sum(request.size for request in self._sent if request.sent_at > oldest)
 
-    def _adapt(self, load: int, seconds: float, is_answered: bool) -> None:
-        """Notes that `load` bytes were carried in this time. The limit at most doubles."""
-        carried = int(load * _TARGET / max(seconds, _TARGET / 2))
+    def _adapt(self, size: int, load: int, seconds: float, is_answered: bool) -> None:
+        """Notes that a request was carried in this time, as the last of `load` bytes."""
+        # The earlier requests were partly carried before, so the load counts at most twice. The
+        # request itself counts up to four times, or a partition that sends half of the limit at a
+        # time could never raise it.
+        rate = max(load / max(seconds, _TARGET / 2), size / max(seconds, _TARGET / 4))
+        carried = int(rate * _TARGET)
         carried = min(max(carried, _BYTES_MIN), _BYTES_MAX)
         if seconds > _TARGET:
             self.bytes_max = min(self.bytes_max, carried)

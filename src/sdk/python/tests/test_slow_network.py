@@ -8,7 +8,7 @@ from replay.application import BlockingApplication
 from replay.node import Node, Status, Stream
 from replay.world import World
 
-from quipu._window import Credit
+from quipu._window import Credit, Window
 
 
 class SlowNode(Node):
@@ -110,3 +110,13 @@ class SlowNetworkTest(unittest.TestCase):
                 credit.use(1 << 20, number * seconds)
             self.assertEqual(credit.bytes_max, expected)
             self.assertEqual(credit.owed, (19 << 20) + expected - (256 << 10))
+
+
+class WindowTest(unittest.TestCase):
+    def test_one_partition_raises_the_window_to_what_is_carried_in_a_second(self) -> None:
+        for bytes_per_second in 100_000, 250_000, 10_000_000:
+            window = Window()
+            for _ in range(20):
+                size = window.bytes_max // 2
+                window._adapt(size, size, 0.02 + size / bytes_per_second, is_answered=True)
+            self.assertTrue(0.9 < window.bytes_max / bytes_per_second <= 1, window.bytes_max)
