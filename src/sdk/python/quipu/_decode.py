@@ -4,19 +4,20 @@ Protobuf merges all occurrences of a singular message field, and appends to repe
 schema in which `records` is singular and its fields are repeated, the parser therefore returns one
 *column* of all keys, one of all values, and so on. Nodes refuse a record that contains a field
 twice, so a column with one entry for each record is in the order of the records. If only some
-records have a field, the generated code decodes them instead.
+records have a field, the generated code decodes them instead. Headers stay encoded until the
+application reads them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain, islice, pairwise, repeat
+from itertools import islice, repeat
 from typing import Any, NamedTuple
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from ._records import Gap, Job, Pairs, Record
+from ._records import Gap, Job, Pairs, Record, pairs_of
 from .v1.log_pb2 import ConsumeGap, ConsumeResponse
 from .v1.queue_pb2 import Delivery
 from .v1.record_pb2 import CODEC_ZSTD, Codec, LogRecord, RecordBatch
@@ -32,8 +33,8 @@ _SCHEMA = {
     "EncodedRecords": "bytes[] records 2",
     "MergedRecords": "Columns records 2",
     "Columns": "bytes[] keys 1, bytes[] values 2, bytes[] headers 3, int64[] event_times 4",
-    "MergedHeaders": "HeaderColumns headers 3",
-    "HeaderColumns": "string[] names 1, bytes[] values 2",
+    "HeadersOfRecords": "OnlyHeaders[] records 2",
+    "OnlyHeaders": "bytes[] headers 3",
 }
 
 
@@ -55,9 +56,6 @@ def _parsers() -> dict[str, Any]:
 
 
 _PARSE = _parsers()
-# A header that marks the end of a record's headers in their columns.
-_END_NAME = "\0"
-_END = LogRecord(headers=[{"name": _END_NAME, "value": b""}]).SerializeToString()
 # Only an uncompressed batch can begin with the tag of `RecordBatch.records`.
 _RECORDS_TAG = b"\x12"
 
@@ -65,7 +63,7 @@ _RECORDS_TAG = b"\x12"
 class _Columns(NamedTuple):
     keys: Iterable[bytes | None]
     values: Iterable[bytes | None]
-    headers: Iterable[Pairs]
+    headers: Iterable[Pairs | bytes]
     event_times: Iterable[int | None]
 
 
@@ -167,11 +165,16 @@ def gap_of(topic: str, partition: int, gap: ConsumeGap) -> Gap:
 
 def job_of(delivery: Delivery) -> Job:
     """Converts a delivery."""
-    job = Job(None, topic=delivery.topic, partition=delivery.partition, offset=delivery.offset)
+    job = Job.__new__(Job)  # The constructor would validate each field.
+    job.topic = delivery.topic
+    job.partition = delivery.partition
+    job.offset = delivery.offset
     job.key, job.value, job._headers, job.event_time_ms = _fields(delivery.record)
     job.time_ms = delivery.append_time_ms
     job.attempt = delivery.attempt
     job.receipt = delivery.receipt
+    job.is_lost = job._is_overdue = False
+    job._assignment = 0
     return job
 
 
@@ -195,40 +198,26 @@ def _decode(plain: bytes, count: int) -> _Columns:
     """Decodes an uncompressed RecordBatch."""
     found = _PARSE["MergedRecords"](plain).records
     if {len(found.keys), len(found.values), len(found.event_times)} <= {0, count}:
-        headers = _decode_headers(plain, count, len(found.headers))
-        if headers is not None:
-            keys, values, times = (
-                column[:] or repeat(None)
-                for column in (found.keys, found.values, found.event_times)
-            )
-            return _Columns(keys, values, headers, times)
+        keys, values, times = (
+            column[:] or repeat(None) for column in (found.keys, found.values, found.event_times)
+        )
+        headers = _encoded_headers(plain) if found.headers else repeat(())
+        return _Columns(keys, values, headers, times)
     return _Columns(*zip(*map(_fields, RecordBatch.FromString(plain).records), strict=True))
 
 
-def _decode_headers(plain: bytes, count: int, total: int) -> Iterable[Pairs] | None:
-    """Returns the headers of each record, or None if some header lacks a name or a value."""
-    if not total:
-        return repeat(())
-    records = _PARSE["EncodedRecords"](plain).records
-    found = _PARSE["MergedHeaders"](_END.join([*records[:], b""])).headers
-    names: Sequence[str] = found.names[:]
-    values: Sequence[bytes] = found.values[:]
-    if not (len(names) == len(values) == total + count and names.count(_END_NAME) == count):
-        return None
-    step = total // count + 1
-    if total % count == 0 and names[step - 1 :: step].count(_END_NAME) == count:
-        # All records have the same number of headers, so no Python code has to run for each.
-        nths = (zip(names[n::step], values[n::step], strict=True) for n in range(step - 1))
-        return list(zip(*nths, strict=True))
-    pairs = tuple(zip(names, values, strict=True))
-    ends = (index for index, name in enumerate(names) if name == _END_NAME)
-    return [pairs[before + 1 : end] for before, end in pairwise(chain([-1], ends))]
+def _encoded_headers(plain: bytes) -> list[bytes]:
+    """Returns each record as an encoded LogRecord that contains only its headers."""
+    batch = _PARSE["HeadersOfRecords"](plain)
+    batch.DiscardUnknownFields()
+    records: list[bytes] = _PARSE["EncodedRecords"](batch.SerializeToString()).records[:]
+    return records
 
 
 def _fields(record: LogRecord) -> tuple[bytes | None, bytes | None, Pairs, int | None]:
     return (
         record.key if record.HasField("key") else None,
         record.value if record.HasField("value") else None,
-        tuple((it.name, it.value if it.HasField("value") else None) for it in record.headers),
+        pairs_of(record),
         record.event_time_ms if record.HasField("event_time_ms") else None,
     )

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
+from .v1.record_pb2 import LogRecord
+
 Data = bytes | str
 """A key or a value. Text is encoded as UTF-8."""
 HeadersLike = Mapping[str, Data | None] | Iterable[tuple[str, Data | None]]
@@ -91,7 +93,8 @@ class Record:
     ) -> None:
         self.value = to_bytes("value", value)
         self.key = to_bytes("key", key)
-        self._headers = to_pairs(headers or ())
+        # Bytes are an encoded LogRecord, whose headers are decoded when they are first read.
+        self._headers: Pairs | bytes = to_pairs(headers or ())
         self.event_time_ms = (
             None if event_time is None else to_milliseconds("event_time", event_time)
         )
@@ -105,8 +108,11 @@ class Record:
     @property
     def headers(self) -> Headers:
         """The headers."""
+        pairs = self._headers
+        if isinstance(pairs, bytes):
+            pairs = self._headers = pairs_of(LogRecord.FromString(pairs))
         headers = Headers.__new__(Headers)
-        headers.pairs = self._headers
+        headers.pairs = pairs
         return headers
 
     @property
@@ -122,14 +128,16 @@ class Record:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Record):
             return NotImplemented
-        names = set(Record.__slots__) - {"_assignment"}
+        names = set(Record.__slots__) - {"_assignment", "_headers"}
+        if self.headers.pairs != other.headers.pairs:
+            return False
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     def __repr__(self) -> str:
         return (
             f"{type(self).__name__}({self.value!r}, key={self.key!r}, "
-            f"headers={list(self._headers)}, topic={self.topic!r}, partition={self.partition}, "
-            f"offset={self.offset})"
+            f"headers={list(self.headers.pairs)}, topic={self.topic!r}, "
+            f"partition={self.partition}, offset={self.offset})"
         )
 
 
@@ -243,6 +251,16 @@ def to_pairs(headers: HeadersLike) -> Pairs:
         if not (isinstance(pair, tuple | list) and len(pair) == 2 and isinstance(pair[0], str)):
             raise TypeError(f"a header must be a pair of a str and a value, not {pair!r}")
         pairs.append((pair[0], to_bytes(f"the header {pair[0]!r}", pair[1])))
+    return tuple(pairs)
+
+
+def pairs_of(record: LogRecord) -> Pairs:
+    """Returns the names and values of a message's headers."""
+    pairs = []
+    # A slice is faster than the iterator of a repeated field.
+    for header in record.headers[:]:
+        value = header.value
+        pairs.append((header.name, value if value or header.HasField("value") else None))
     return tuple(pairs)
 
 

@@ -70,12 +70,23 @@ class CodecTest(unittest.TestCase):
                 )
                 compress = chance.choice([None, zstd.compress])
                 fill_batch(stored.batch, [generated.SerializeToString()], compress)
+                if stored.batch.codec and chance.random() < 0.5:
+                    # A node ends the batches that it compresses with the fixed32 field 14.
+                    stored.batch.MergeFromString(b"\x75" + chance.randbytes(4))
                 for offset, record in enumerate(batch, data.next_offset):
                     record.topic, record.partition = data.topic, data.partition
                     record.offset, record.time_ms = offset, stored.append_time_ms
                 data.next_offset += count + chance.randint(0, 1)
             chunks = parse_response(response.SerializeToString()).chunks
             self.assertTrue([it for chunk in chunks for it in chunk.records()] == records, seed)
+
+    def test_headers_are_decoded_only_when_they_are_read(self) -> None:
+        response = ConsumeResponse()
+        batch = response.data.batches.add(record_count=1).batch
+        fill_batch(batch, [encode_record("cup" * 100, b"alice", {"trace": "1"})])
+        [record] = parse_response(response.SerializeToString()).chunks[0].records()
+        self.assertEqual(LogRecord.FromString(record._headers).value, b"")
+        self.assertEqual(record.headers.pairs, (("trace", b"1"),))
 
     def test_the_common_vectors_of_positions_hold(self) -> None:
         vectors = json.loads((Path(__file__).parents[4] / "proto/positions.json").read_text())
