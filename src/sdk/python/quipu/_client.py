@@ -6,6 +6,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from ._append import append_request, produce_request
 from ._buffer import Turn
 from ._encode import Compression, encode_record
 from ._errors import NoReplyError
+from ._handlers import Threads
 from ._member import Member, Options, Wanted
 from ._position import Place, Position
 from ._producer import BUFFER_BYTES, Delivery, Sender, check_timeout
@@ -36,7 +38,7 @@ from ._runtime import EVENT_THREAD, STOP_TIMEOUT
 from ._session import Session, exit_timeout
 from ._settings import File, Token
 from ._transaction import TRANSFORM_RECORDS_MAX, Changes
-from ._worker import PROCESSING_TIMEOUT, WorkerOptions
+from ._worker import PREFETCH, PROCESSING_TIMEOUT, WorkerOptions
 from .v1.group_pb2 import CreateGroupRequest
 
 if TYPE_CHECKING:
@@ -411,6 +413,7 @@ class Client:
         handler: Callable[[Job], object],
         *,
         concurrency: int = 1,
+        prefetch: int = PREFETCH,
         lease: float | None = None,
         processing_timeout: float | None = PROCESSING_TIMEOUT,
     ) -> None:
@@ -424,6 +427,8 @@ class Client:
             queue: The name of the queue: see `create_queue`.
             handler: The function. It runs in other threads.
             concurrency: The number of concurrent jobs, at most 1,000.
+            prefetch: The maximum number of jobs that are leased ahead while jobs are short, at most
+                1,000. With 0, the worker leases only the jobs that it can start immediately.
             lease: Seconds until the jobs of a crashed worker are redelivered. The worker extends
                 the lease while the handler runs. The default is 30, or `processing_timeout` if that
                 is shorter.
@@ -438,14 +443,10 @@ class Client:
         """
         _check_blocking(handler)
         session = self._session
-
-        def handle(job: Job) -> None:
-            with session.handling():
-                _call_blocking(handler, job)
-
-        worker = session.worker(
-            handle, WorkerOptions(queue, concurrency, lease, processing_timeout)
-        )
+        options = WorkerOptions(queue, concurrency, lease, processing_timeout, prefetch)
+        handle = partial(_call_blocking, handler)
+        threads = Threads(session.runtime, session.handler_context(), handle)
+        worker = session.worker(threads, options)
         try:
             session.start(worker)
             worker.done.wait()
@@ -859,6 +860,8 @@ def _check_blocking(handler: object) -> None:
 def _call_blocking(handler: Callable[..., object], *arguments: object) -> object:
     # Otherwise, the record would count as processed although the code of the handler never ran.
     result = handler(*arguments)
+    if result is None:
+        return None
     if inspect.isawaitable(result) or inspect.isasyncgen(result):
         raise TypeError("the handler has returned an awaitable: use quipu.aio")
     if inspect.isgenerator(result):

@@ -9,7 +9,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any
 
@@ -27,11 +27,12 @@ from ._errors import (
     NotFoundError,
     OutcomeUnknownError,
 )
+from ._handlers import Tasks, Threads
 from ._log import log
 from ._member import Member, Options
 from ._producer import BUFFER_BYTES, DELIVERY_TIMEOUT_MAX, Report, Sender, check_timeout
 from ._reader import Cursor
-from ._records import Job, RecordMetadata
+from ._records import RecordMetadata
 from ._requests import Inbox
 from ._runtime import STOP_TIMEOUT, Future, Runtime, deadline_after
 from ._settings import File, Token
@@ -140,6 +141,12 @@ class Session:
             yield
         finally:
             self._in_handler.reset(token)
+
+    def handler_context(self) -> Context:
+        """Returns a new context that is marked as with `handling`."""
+        context = Context()
+        context.run(self._in_handler.set, True)
+        return context
 
     def close(self, timeout: float | None) -> Future[list[Report]]:
         """Ends all loops, closes the producers, and then the connection."""
@@ -328,10 +335,10 @@ class Session:
             self.runtime.post(self._add_loop, cursor)
         return cursor
 
-    def worker(self, handler: Callable[[Job], object], options: WorkerOptions) -> Worker:
+    def worker(self, handlers: Threads | Tasks, options: WorkerOptions) -> Worker:
         """Creates a worker, which does nothing until `start`."""
         self._check_running()
-        return Worker(self.runtime, self.connection, handler, options)
+        return Worker(self.runtime, self.connection, handlers, options)
 
     def start(self, worker: Worker) -> None:
         """Starts a worker. Further calls have no effect."""

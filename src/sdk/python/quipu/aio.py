@@ -31,8 +31,7 @@ from collections.abc import (
     Iterator,
     Mapping,
 )
-from concurrent import futures
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -43,7 +42,8 @@ from ._append import append_request, produce_request
 from ._buffer import Turn
 from ._client import first_reply
 from ._encode import Compression, encode_record
-from ._errors import ConflictError, Retry
+from ._errors import ConflictError
+from ._handlers import Tasks
 from ._member import Member, Options, Wanted
 from ._position import Place, Position
 from ._producer import BUFFER_BYTES, Delivery, Sender, check_timeout
@@ -64,7 +64,7 @@ from ._runtime import Future
 from ._session import Session, exit_timeout
 from ._settings import File, Token
 from ._transaction import TRANSFORM_RECORDS_MAX, Changes
-from ._worker import PROCESSING_TIMEOUT, WorkerOptions
+from ._worker import PREFETCH, PROCESSING_TIMEOUT, WorkerOptions
 from .v1.group_pb2 import CreateGroupRequest
 from .v1.log_pb2 import ConsumeAssign
 
@@ -309,6 +309,7 @@ class Client:
         handler: Callable[[Job], Awaitable[object]],
         *,
         concurrency: int = 1,
+        prefetch: int = PREFETCH,
         lease: float | None = None,
         processing_timeout: float | None = PROCESSING_TIMEOUT,
     ) -> None:
@@ -318,42 +319,9 @@ class Client:
         exceeds `processing_timeout` is cancelled.
         """
         _check_async(handler)
-        session, loop = self._session, asyncio.get_running_loop()
-        # An event loop refers to its tasks only weakly.
-        tasks: dict[str, asyncio.Task[Any] | None] = {}
-
-        async def handle(job: Job) -> None:
-            tasks[job.receipt] = asyncio.current_task()
-            if job._is_overdue:  # The event loop was blocked.
-                cancel(job)
-            try:
-                with session.handling():
-                    await handler(job)
-            finally:
-                del tasks[job.receipt]
-
-        def cancel(job: Job) -> None:
-            if task := tasks.get(job.receipt):
-                task.cancel("the handler has exceeded processing_timeout")
-
-        def cancel_in_loop(job: Job) -> None:
-            with suppress(RuntimeError):  # The event loop has ended, and so has the handler.
-                loop.call_soon_threadsafe(cancel, job)
-
-        def handle_in_loop(job: Job) -> None:
-            handling = asyncio.run_coroutine_threadsafe(handle(job), loop)
-            while not (handling.done() or loop.is_closed()):
-                with suppress(futures.CancelledError, futures.TimeoutError):
-                    handling.exception(timeout=1)
-            if not handling.done() or (
-                handling.cancelled() and worker.is_stopped and not job._is_overdue
-            ):
-                raise Retry(0)
-            # A cancellation counts as a failure. Otherwise, the job could come again without end.
-            handling.result()
-
-        options = WorkerOptions(queue, concurrency, lease, processing_timeout, cancel_in_loop)
-        worker = session.worker(handle_in_loop, options)
+        session = self._session
+        options = WorkerOptions(queue, concurrency, lease, processing_timeout, prefetch)
+        worker = session.worker(Tasks(session.handler_context(), handler), options)
         try:
             session.start(worker)
             await worker.done.wait_async()

@@ -264,6 +264,7 @@ class ConnectionTest(ClusterTest):
             (quipu.InvalidArgumentError, "either", lambda: client.append(topic, ["cup"], key="a")),
             (quipu.InvalidArgumentError, "delay", lambda: client.send(topic, "", delay=-5)),
             (ValueError, "None for no", lambda: client.work("q", print, processing_timeout=0)),
+            (ValueError, "prefetch must be", lambda: client.work("q", print, prefetch=-1)),
             (TypeError, "quipu.aio", lambda: client.work("queue", asyncio.sleep)),
         ]
         for kind, text, call in cases:
@@ -456,6 +457,20 @@ class ProducerTest(ClusterTest):
     def test_an_error_that_the_application_has_seen_is_not_raised_again(self) -> None:
         with self.assertLogs("quipu"), self.client.producer(self.topic) as producer:
             self.assertRaises(quipu.InvalidArgumentError, producer.send(b"x" * (2 << 20)).result)
+
+    def test_the_calls_for_one_partition_grow_with_and_without_compression(self) -> None:
+        for compression in None, "zstd":
+            with quipu.connect() as client:
+                connection = client._session.connection
+                with (
+                    mock.patch.object(connection, "attempt", wraps=connection.attempt) as attempt,
+                    client.producer(self.topic, compression=compression) as producer,
+                ):
+                    for _ in range(16_000):
+                        producer.send(os.urandom(100) * 10)
+            calls = sum(isinstance(it.args[0], ProduceRequest) for it in attempt.call_args_list)
+            # Calls of 32 KiB would be about 500.
+            self.assertLess(calls, 250, compression)
 
     def test_a_full_buffer_makes_send_wait(self) -> None:
         with self.client.producer(self.topic, buffer_bytes=1) as producer:
@@ -970,17 +985,6 @@ class WorkerTest(ClusterTest):
         limits = [WorkerOptions("jobs", 1, 60, timeout).limit for timeout in (5, 90, None)]
         self.assertEqual(limits, [60, 90, math.inf])
         self.assertEqual(WorkerOptions("jobs", 1, None, 5).limit, 5)
-
-    def test_a_worker_leases_no_job_that_it_cannot_start(self) -> None:
-        def handle(_: quipu.Job) -> None:
-            leased.append(self.client.call(FetchOffsetsRequest(group=self.group)).offsets[0].leased)
-            if len(leased) == 3:
-                self.client.stop()
-
-        leased = []
-        self.fill(5)
-        self.client.work(self.group, handle)
-        self.assertEqual(leased, [1, 1, 1])
 
     def test_a_worker_runs_after_the_end_of_the_main_thread(self) -> None:
         results = self.new_topic()
