@@ -1,4 +1,4 @@
-"""Produces and consumes with Quipu's library or with a Kafka client. See ../../libraries.rs."""
+"""Produces, consumes and works with Quipu's library or another client. See ../../libraries.rs."""
 
 import asyncio
 import itertools
@@ -9,11 +9,15 @@ from pathlib import Path
 
 import aiokafka
 import confluent_kafka
+import pika
 import quipu
+import quipu.aio
 
 KIND, *NUMBERS, VALUES_FILE, SERVERS = sys.argv[1:]
 VARIANTS, VALUE_BYTES, HAS_HEADER, IS_COMPRESSED = map(int, NUMBERS)
 TOPIC = "libraries"
+QUEUE = "workers"
+CONCURRENCY = 16
 VALUES = Path(VALUES_FILE).read_bytes()
 RECORDS = [(b"%d" % n, VALUES[n * VALUE_BYTES : (n + 1) * VALUE_BYTES]) for n in range(VARIANTS)]
 HEADERS = [("trace", b"0123456789abcdef")] if HAS_HEADER else None
@@ -34,6 +38,56 @@ class Quipu:
         with self.client.consume(TOPIC, group=group) as consumer:
             for record in consumer:
                 yield record.value
+
+    def work(self, count):
+        # A stopped client starts no further worker, so each lap has its own.
+        with quipu.connect(SERVERS) as client:
+            handled = itertools.count(1)
+
+            def handle(_):
+                if next(handled) == count:
+                    client.stop()
+
+            started = time.monotonic_ns()
+            client.work(QUEUE, handle, concurrency=CONCURRENCY)
+            return time.monotonic_ns() - started
+
+
+class QuipuAsyncio:
+    def work(self, count):
+        return asyncio.run(self.work_async(count))
+
+    async def work_async(self, count):
+        async with quipu.aio.connect(SERVERS) as client:
+            handled = itertools.count(1)
+
+            async def handle(_):
+                if next(handled) == count:
+                    client.stop()
+
+            started = time.monotonic_ns()
+            await client.work(QUEUE, handle, concurrency=CONCURRENCY)
+            return time.monotonic_ns() - started
+
+
+class Pika:
+    def work(self, count):
+        address = pika.URLParameters(f"amqp://{SERVERS.split(',')[0]}")
+        with pika.BlockingConnection(address) as connection:
+            handled = itertools.count(1)
+
+            def handle(channel, delivery, _properties, _body):
+                channel.basic_ack(delivery.delivery_tag)
+                if next(handled) == count:
+                    channel.stop_consuming()
+
+            channel = connection.channel()
+            channel.basic_qos(prefetch_count=200)
+            started = time.monotonic_ns()
+            channel.basic_consume(QUEUE, handle)
+            channel.start_consuming()
+            channel.close()
+            return time.monotonic_ns() - started
 
 
 class ConfluentKafka:
@@ -121,8 +175,21 @@ def consume(library, count):
     return took
 
 
-library = {"quipu": Quipu, "confluent-kafka": ConfluentKafka, "aiokafka": Aiokafka}[KIND]()
+def work(library, count):
+    return library.work(count)
+
+
+KINDS = {
+    "quipu": Quipu,
+    "quipu-asyncio": QuipuAsyncio,
+    "confluent-kafka": ConfluentKafka,
+    "aiokafka": Aiokafka,
+    "pika": Pika,
+}
+COMMANDS = {"produce": produce, "consume": consume, "work": work}
+
+library = KINDS[KIND]()
 print("ready", flush=True)
 for line in sys.stdin:
     command, count = line.split()
-    print(count, {"produce": produce, "consume": consume}[command](library, int(count)), flush=True)
+    print(count, COMMANDS[command](library, int(count)), flush=True)
