@@ -83,7 +83,7 @@ type Producer struct {
 	isClosed bool
 }
 
-// lane has the batches of one partition. Only its goroutine uses sequence and needsFence.
+// lane has the batches of one partition. Only its goroutine uses sequence, needsFence and ratio.
 type lane struct {
 	waiting   []*batch
 	isSending bool
@@ -91,6 +91,8 @@ type lane struct {
 	// needsFence is true if a batch with the present sequence number may still arrive at the
 	// partition.
 	needsFence bool
+	// ratio is the factor by which compression has shrunk the last records.
+	ratio float64
 }
 
 type batch struct {
@@ -274,7 +276,7 @@ func (p *Producer) place(key []byte) int {
 func (p *Producer) openBatch(partition, bytes int) *batch {
 	l := p.lanes[partition]
 	if l == nil {
-		l = &lane{sequence: &pb.ProducerSequence{ProducerId: p.id}}
+		l = &lane{sequence: &pb.ProducerSequence{ProducerId: p.id}, ratio: 1}
 		p.lanes[partition] = l
 	}
 	if n := len(l.waiting); n > 0 && l.waiting[n-1].bytes+bytes <= batchBytesMax &&
@@ -340,7 +342,7 @@ func (p *Producer) drain(l *lane) {
 func (p *Producer) storeNext(l *lane, b *batch, first int) []outcome {
 	p.calls <- struct{}{}
 	defer func() { <-p.calls }()
-	tooFar, _ := slices.BinarySearch(b.starts, b.starts[first]+p.client.window.limit()/2+1)
+	end, records := p.cut(l, b, first)
 	p.mu.Lock()
 	// Waiting behind other records does not count, unless this partition is failing.
 	b.deadline = b.closedAt.Add(p.config.DeliveryTimeout)
@@ -348,13 +350,42 @@ func (p *Producer) storeNext(l *lane, b *batch, first int) []outcome {
 		b.deadline = p.storedAt.Add(p.config.DeliveryTimeout)
 	}
 	p.mu.Unlock()
-	outcomes := p.storeOrSplit(l, b, first, max(tooFar-1, first+1))
+	outcomes := p.storeOrSplit(l, b, first, end, records)
 	if outcomes[len(outcomes)-1].err == nil {
 		p.mu.Lock()
 		p.storedAt = time.Now()
 		p.mu.Unlock()
 	}
 	return outcomes
+}
+
+// cut returns the records of a batch, from first to end, that fill about half of the window after
+// compression.
+func (p *Producer) cut(l *lane, b *batch, first int) (end int, records *pb.RecordBatch) {
+	budget := p.client.window.limit() / 2
+	compresses := p.config.Compress
+	for {
+		tooFar, _ := slices.BinarySearch(b.starts, b.starts[first]+int(float64(budget)*l.ratio)+1)
+		end = max(tooFar-1, first+1)
+		records = b.slice(first, end, compresses)
+		plainBytes := b.starts[end] - b.starts[first]
+		bytes := cmp.Or(len(records.Compressed), plainBytes)
+		l.ratio = float64(plainBytes) / float64(bytes)
+		if bytes <= budget*3/2 || end == first+1 {
+			return end, records
+		}
+		// If these records shrink more than nodes allow, a part of them may not. But calls that
+		// are so small would never let the window grow.
+		compresses = records.Compressed != nil
+	}
+}
+
+func (b *batch) slice(first, end int, compresses bool) *pb.RecordBatch {
+	encoded := b.encoded[b.starts[first]:b.starts[end]]
+	if compresses {
+		return compressedBatch(encoded, end-first)
+	}
+	return plainBatch(encoded)
 }
 
 func (p *Producer) refreshCount() {
@@ -408,13 +439,16 @@ func (p *Producer) moveToNewTopic(b *batch) error {
 }
 
 // storeOrSplit stores the records of a batch from first to end.
-func (p *Producer) storeOrSplit(l *lane, b *batch, first, end int) []outcome {
-	baseOffset, err := p.store(l, b, first, end)
+func (p *Producer) storeOrSplit(
+	l *lane, b *batch, first, end int, records *pb.RecordBatch,
+) []outcome {
+	baseOffset, err := p.store(l, b, records, end-first)
 	if hasReasonToSplit(err) && !errors.Is(err, ErrOutcomeUnknown) {
 		// One invalid record must not fail the others.
 		if middle := (first + end) / 2; middle > first {
-			outcomes := p.storeOrSplit(l, b, first, middle)
-			return append(outcomes, p.storeOrSplit(l, b, middle, end)...)
+			outcomes := p.storeOrSplit(l, b, first, middle, b.slice(first, middle, p.config.Compress))
+			rest := b.slice(middle, end, p.config.Compress)
+			return append(outcomes, p.storeOrSplit(l, b, middle, end, rest)...)
 		}
 	} else if err != nil {
 		l.needsFence = true
@@ -428,15 +462,9 @@ func hasReasonToSplit(err error) bool {
 }
 
 // store stores records in one call, and returns the offset of the first one.
-func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
+func (p *Producer) store(l *lane, b *batch, records *pb.RecordBatch, count int) (int64, error) {
 	partition := uint32(b.partition)
-	request := &pb.ProduceRequest{Topic: p.config.Topic, Partition: &partition}
-	encoded := b.encoded[b.starts[first]:b.starts[end]]
-	if p.config.Compress {
-		request.Batch = compressedBatch(encoded, end-first)
-	} else {
-		request.Batch = plainBatch(encoded)
-	}
+	request := &pb.ProduceRequest{Topic: p.config.Topic, Partition: &partition, Batch: records}
 	for {
 		if p.sending.Err() != nil {
 			return 0, newError(ErrUnavailable, "the producer was closed before it could send them")
@@ -472,7 +500,7 @@ func (p *Producer) store(l *lane, b *batch, first, end int) (int64, error) {
 		if err != nil {
 			return 0, err
 		}
-		l.sequence.BaseSequence = (l.sequence.BaseSequence + uint32(end-first)) % (1 << 31)
+		l.sequence.BaseSequence = (l.sequence.BaseSequence + uint32(count)) % (1 << 31)
 		return int64(stored.BaseOffset), nil
 	}
 }

@@ -32,8 +32,10 @@ type upload struct {
 	bytes int
 	// loadBytes are the bytes in flight after it was sent, all of which its response waits for.
 	loadBytes int
-	sentAt    time.Time
-	admitted  chan struct{}
+	// limitBytes is the limit at the time when it was sent.
+	limitBytes int
+	sentAt     time.Time
+	admitted   chan struct{}
 }
 
 // limit returns the bytes that the network is known to carry in about a second.
@@ -78,12 +80,14 @@ func (w *window) release(u *upload, isAnswered bool) {
 		return
 	}
 	took := time.Since(u.sentAt)
-	carried := int(float64(u.loadBytes) * windowTarget.Seconds() / max(took, windowTarget/2).Seconds())
+	// The only call of a single partition fills half of the window, so doubling the limit takes
+	// four times its load.
+	carried := int(float64(u.loadBytes) * float64(windowTarget) / float64(max(took, windowTarget/4)))
 	carried = min(max(carried, windowBytesMin), windowBytesMax)
 	if took > windowTarget {
 		w.bytesMax = min(w.bytesMax, carried)
 	} else if isAnswered {
-		w.bytesMax = max(w.bytesMax, carried)
+		w.bytesMax = max(w.bytesMax, min(carried, 2*u.limitBytes))
 	}
 }
 
@@ -98,6 +102,7 @@ func (w *window) admit() {
 
 func (w *window) send(u *upload) {
 	u.loadBytes, u.sentAt = w.load()+u.bytes, time.Now()
+	u.limitBytes = w.bytesMax
 	w.sent = append(w.sent, u)
 	close(u.admitted)
 }
