@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	pb "quipu/v1"
@@ -102,6 +103,11 @@ func TestTheDirectCodecsAgreeWithTheGeneratedCode(t *testing.T) {
 			}
 			if random.IntN(2) == 0 {
 				stored.Batch = compressedBatch(encoded, len(records))
+				// A batch that a node has compressed ends with a field that the API does not define.
+				if stored.Batch.Compressed != nil && seed%2 == 0 {
+					tag := protowire.AppendTag(nil, 14, protowire.Fixed32Type)
+					stored.Batch.ProtoReflect().SetUnknown(protowire.AppendFixed32(tag, random.Uint32()))
+				}
 			}
 			data.Batches, expected = append(data.Batches, stored), append(expected, records...)
 			data.NextOffset += random.Uint64N(2)
