@@ -62,7 +62,8 @@ type Client struct {
 	// running ends when Close begins. Consumers, readers and workers then stop.
 	running context.Context
 	stop    context.CancelFunc
-	// members counts the memberships in groups, and tasks counts the other goroutines.
+	// members counts the memberships in groups and the workers, which need the connections in order
+	// to stop. tasks counts the other goroutines.
 	members sync.WaitGroup
 	tasks   sync.WaitGroup
 	// refreshing starts refreshCounts with the first producer.
@@ -188,8 +189,9 @@ func (c *Client) topologyAt(n *node, timeout time.Duration) (*pb.GetTopologyResp
 // disconnects. It treats the context as [Producer.Close] does, and returns the errors of
 // that method.
 //
-// Close does not wait for the handlers of workers. To let them finish, cancel the context of
-// [Client.Work], and wait until Work returns.
+// Close lets workers report their finished jobs and return their unstarted ones, but it does not
+// wait for handlers. To let them finish, cancel the context of [Client.Work], and wait until Work
+// returns.
 //
 // Close does not wait for OnRevoke either, so a commit in that callback can fail. Cancel the
 // context of a consumer with ManualCommit, and wait until its loop ends, before you call Close.

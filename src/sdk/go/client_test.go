@@ -737,6 +737,45 @@ func TestATransactionStoresAllOrNothingAndANumberOnce(t *testing.T) {
 	f.equal(f.replay(quipu.ReaderConfig{Topic: f.topic}), []string{"row"})
 }
 
+func TestJobsThatShareTransactionsStoreTheirResultsOnceDespiteBadNeighbours(t *testing.T) {
+	f := setUp(t)
+	results := f.newTopic(1, nil)
+	f.must(f.client.CreateQueue(f.ctx, quipu.QueueConfig{Name: f.topic, Topics: []string{f.topic}}))
+	f.fill(200)
+	f.inBackground(func(ctx context.Context) error {
+		config := quipu.WorkerConfig{Queue: f.topic, Concurrency: 16}
+		return f.client.Work(ctx, config, func(ctx context.Context, job *quipu.Job) error {
+			finish := func(topic string) error {
+				return f.client.Transact(ctx, func(tx *quipu.Tx) error {
+					tx.Send(topic, quipu.Record{Value: job.Value})
+					tx.Ack(job)
+					return nil
+				})
+			}
+			var err, expected error
+			switch job.Offset % 40 {
+			case 10:
+				err, expected = finish("missing"), quipu.ErrNotFound
+			case 30:
+				// The job is finished behind the back of its transaction.
+				_, err = pb.NewQueueServiceClient(f.client).Ack(ctx,
+					&pb.AckRequest{Receipts: []string{quipu.ReceiptOf(job)}})
+				err, expected = errors.Join(err, finish(results)), quipu.ErrConflict
+			default:
+				err = finish(results)
+			}
+			if !errors.Is(err, expected) {
+				t.Errorf("job %d: found %v, expected %v", job.Offset, err, expected)
+			}
+			return nil
+		})
+	})
+	f.waitUntil(f.hasNoLag)
+	stored := f.replay(quipu.ReaderConfig{Topic: results})
+	f.equal(len(stored), 190)
+	f.equal(len(slices.Compact(slices.Sorted(slices.Values(stored)))), 190)
+}
+
 func TestAChangeAfterTheEndOfATransactionPanics(t *testing.T) {
 	f := setUp(t)
 	var ended *quipu.Tx

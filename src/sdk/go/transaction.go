@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -54,6 +55,10 @@ func (c *changes) fill(add func(*Tx) error) error {
 		tx.hasEnded = true
 	}()
 	return add(tx)
+}
+
+func (c *changes) hasTimedOutJob() bool {
+	return slices.ContainsFunc(c.jobs, func(job *Job) bool { return job.hasTimedOut.Load() })
 }
 
 // lock locks and returns the changes, unless the Tx has ended.
@@ -116,10 +121,16 @@ func (tx *Tx) IsRepeated() bool { return tx.changes.isRepeated }
 // transaction. If the function returns an error, Transact stores nothing and returns that error.
 //
 // After [ErrOutcomeUnknown], the changes may be stored. After any other error, they are not.
+//
+// Concurrent transactions that acknowledge jobs of the same worker share a call. If the cluster
+// refuses one of them, the others still succeed.
 func (c *Client) Transact(ctx context.Context, fill func(*Tx) error) error {
 	pending := newChanges()
 	if err := pending.fill(fill); err != nil {
 		return err
+	}
+	if pending.claimForSharing(c) {
+		return pending.jobs[0].writes.commit(ctx, pending)
 	}
 	return c.commit(ctx, call{}, pending)
 }
@@ -212,12 +223,10 @@ func (c *Client) commit(ctx context.Context, settings call, pending *changes) er
 	if pending.err != nil || len(request.Records)+len(request.Acks)+len(request.Offsets) == 0 {
 		return pending.err
 	}
-	for _, job := range pending.jobs {
-		// The node would accept the receipt until it redelivers the job.
-		if job.hasTimedOut.Load() {
-			return newError(ErrConflict,
-				"the job was given back, because its handler has exceeded ProcessingTimeout")
-		}
+	// The node would accept the receipt until it redelivers the job.
+	if pending.hasTimedOutJob() {
+		return newError(ErrConflict,
+			"the job was given back, because its handler has exceeded ProcessingTimeout")
 	}
 	if request.Writer == "" {
 		borrowed := c.borrowWriter()

@@ -6,13 +6,17 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	pb "quipu/v1"
 )
@@ -27,6 +31,14 @@ type scriptedQueue struct {
 	outcomes   []string
 	extendedAt time.Duration
 	log        strings.Builder
+	// receives has the requests, and ackCalls counts the calls of Ack.
+	receives []*pb.ReceiveRequest
+	ackCalls int
+
+	// A test may set the remaining fields before it starts the worker.
+	receiveTime, ackTime time.Duration
+	ackError             error
+	lost                 []string
 }
 
 func startQueue(t *testing.T, jobs ...string) (*scriptedQueue, *Client) {
@@ -40,7 +52,9 @@ func (q *scriptedQueue) Receive(
 	ctx context.Context, request *pb.ReceiveRequest,
 ) (*pb.ReceiveResponse, error) {
 	response := &pb.ReceiveResponse{}
+	time.Sleep(q.receiveTime)
 	q.mu.Lock()
+	q.receives = append(q.receives, request)
 	for len(q.jobs) > 0 && len(response.Deliveries) < int(request.MaxRecords) {
 		response.Deliveries = append(response.Deliveries, &pb.Delivery{Receipt: q.jobs[0]})
 		q.jobs = q.jobs[1:]
@@ -53,12 +67,24 @@ func (q *scriptedQueue) Receive(
 }
 
 func (q *scriptedQueue) Ack(_ context.Context, request *pb.AckRequest) (*pb.AckResponse, error) {
-	q.note("ack", request.Receipts[0])
-	return &pb.AckResponse{}, nil
+	time.Sleep(q.ackTime)
+	for _, receipt := range request.Receipts {
+		q.note("ack", receipt)
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.ackCalls++
+	return &pb.AckResponse{Lost: q.lost}, q.ackError
 }
 
 func (q *scriptedQueue) Nack(_ context.Context, request *pb.NackRequest) (*pb.NackResponse, error) {
-	q.note("nack", request.Receipts[0], request.Postpone, request.Error)
+	for _, receipt := range request.Receipts {
+		if request.Postpone && request.RetryAfterMs != nil && *request.RetryAfterMs == 0 {
+			q.note("back", receipt)
+		} else {
+			q.note("nack", receipt, request.Postpone, request.Error)
+		}
+	}
 	return &pb.NackResponse{}, nil
 }
 
@@ -66,7 +92,7 @@ func (q *scriptedQueue) Extend(context.Context, *pb.ExtendRequest) (*pb.ExtendRe
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.extendedAt = time.Since(q.began)
-	return &pb.ExtendResponse{}, nil
+	return &pb.ExtendResponse{Lost: q.lost}, nil
 }
 
 func (q *scriptedQueue) note(words ...any) {
@@ -78,10 +104,46 @@ func (q *scriptedQueue) note(words ...any) {
 
 func (q *scriptedQueue) expect(t *testing.T, outcomes ...string) {
 	t.Helper()
-	if synctest.Wait(); !slices.Equal(q.outcomes, outcomes) {
+	synctest.Wait()
+	// Calls of different kinds run concurrently.
+	slices.Sort(q.outcomes)
+	if slices.Sort(outcomes); !slices.Equal(q.outcomes, outcomes) {
 		t.Errorf("found %q, expected %q", q.outcomes, outcomes)
 	}
 }
+
+// count returns the number of outcomes that contain a text.
+func (q *scriptedQueue) count(text string) int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return strings.Count(strings.Join(q.outcomes, "\n"), text)
+}
+
+func numbered(count int) (jobs []string) {
+	for number := range count {
+		jobs = append(jobs, strconv.Itoa(number))
+	}
+	return jobs
+}
+
+// workOn runs a worker, and stops it when its handler has returned count times.
+func workOn(t *testing.T, c *Client, config WorkerConfig, count int64, handle func(*Job) error) {
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	var handled atomic.Int64
+	err := c.Work(ctx, config, func(_ context.Context, job *Job) error {
+		err := handle(job)
+		if handled.Add(1) == count {
+			stop()
+		}
+		return err
+	})
+	if err != nil {
+		t.Error(err)
+	}
+}
+
+func succeed(*Job) error { return nil }
 
 func timedOut(job, limit string) string {
 	return fmt.Sprintf("%s nack %s false quipu: the handler has exceeded its processing timeout of "+
@@ -144,5 +206,161 @@ func TestAStoppingWorkerWaitsForTheLongerOfTimeoutAndLeaseAndPrefetchesNothing(t
 				t.Errorf("Work has returned %v, and has left the jobs %v", err, q.jobs)
 			}
 		})
+	}
+}
+
+// ReceiptOf lets the tests outside of this package settle a job behind the back of its worker.
+func ReceiptOf(job *Job) string { return job.receipt }
+
+func TestShortJobsShareCallsAndAStopWaitsForTheirOutcomes(t *testing.T) {
+	for _, concurrency := range []int{1, 16} {
+		synctest.Test(t, func(t *testing.T) {
+			q, client := startQueue(t, numbered(5000)...)
+			q.receiveTime, q.ackTime = time.Millisecond, 2*time.Millisecond
+			workOn(t, client, WorkerConfig{Concurrency: concurrency}, 5000, succeed)
+			if q.count(" ack") != 5000 || q.ackCalls > 100 || len(q.receives) > 200 {
+				t.Errorf("%d acks in %d calls, %d receives", q.count(" ack"), q.ackCalls, len(q.receives))
+			}
+			if took := time.Since(q.began); took > time.Second {
+				t.Errorf("the worker has stopped after %v", took)
+			}
+			prefetches := false
+			for _, r := range q.receives {
+				prefetches = prefetches || r.Prefetch
+				if r.Prefetch != (r.GetWaitMs() == 0) || int(r.MaxRecords) > 256+concurrency {
+					t.Errorf("the request is %v", r)
+				}
+			}
+			if !prefetches {
+				t.Error("no call is marked as a prefetch")
+			}
+		})
+	}
+}
+
+func TestPrefetchFollowsTheSpeedOfTheHandlerAndOfTheNetwork(t *testing.T) {
+	for _, row := range []struct {
+		aheadMax, expected int
+		job, transfer      time.Duration
+	}{
+		{256, 256, 10 * time.Microsecond, 0},
+		{256, 18, 10 * time.Millisecond, 0},
+		{256, 0, speedWindow, 0},
+		{0, 0, 0, 0},
+		{256, 8, 0, transferMax / 8},
+	} {
+		p := prefetch{aheadMax: row.aheadMax}
+		now := time.Now()
+		var held, most int
+		for range 1000 {
+			for d := p.next(1, held, now); d.count > 0; d = p.next(1, held, now) {
+				p.onAnswer(d, d.count, row.transfer*time.Duration(d.count))
+				held += d.count
+			}
+			held--
+			most = max(most, held)
+			p.onDone(now)
+			now = now.Add(row.job)
+		}
+		if most != row.expected {
+			t.Errorf("%+v: %d jobs were held", row, most)
+		}
+	}
+}
+
+func TestIdleHandlersShareFewCalls(t *testing.T) {
+	var together, oneByOne prefetch
+	for idle := range 100 {
+		together.next(100, 0, time.Time{})
+		oneByOne.next(idle, 0, time.Time{})
+	}
+	if together.calls != 1 || oneByOne.calls != receivesMax {
+		t.Errorf("found %d and %d calls", together.calls, oneByOne.calls)
+	}
+}
+
+func TestUnstartedJobsReturnWhileAHandlerIsSlow(t *testing.T) {
+	for _, row := range []struct {
+		name   string
+		config WorkerConfig
+		within time.Duration
+	}{
+		{"waits", WorkerConfig{}, time.Second},
+		{"waits", WorkerConfig{Lease: time.Second}, 750 * time.Millisecond},
+		{"waits", WorkerConfig{Prefetch: NoPrefetch}, 0},
+		{"stops", WorkerConfig{}, 0},
+		{"closes", WorkerConfig{}, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			q, client := startQueue(t, numbered(1000)...)
+			ctx, stop := context.WithCancel(t.Context())
+			err := client.Work(ctx, row.config, func(_ context.Context, job *Job) error {
+				if q.count(" ack") < 50 && len(job.receipt) < 3 {
+					return nil
+				}
+				defer stop()
+				synctest.Wait()
+				if row.name == "stops" {
+					stop()
+				} else if row.name == "closes" && client.Close(t.Context()) != nil {
+					t.Error("Close has failed")
+				}
+				time.Sleep(row.within)
+				synctest.Wait()
+				back := q.count("back")
+				if kept := 1000 - len(q.jobs) - q.count(" ack") - back; kept != 1 ||
+					(back == 0) != (row.config.Prefetch == NoPrefetch) {
+					t.Errorf("%+v: the worker keeps %d jobs, and has returned %d", row, kept, back)
+				}
+				return nil
+			})
+			if err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}
+
+func TestAJobThatArrivesLateStartsOnlyWithANewLease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		q, client := startQueue(t, "lost", "kept")
+		q.receiveTime, q.lost = 3*time.Second, []string{"lost"}
+		workOn(t, client, WorkerConfig{Concurrency: 2, Lease: 2 * time.Second}, 1, succeed)
+		q.expect(t, "3s ack kept")
+	})
+}
+
+func TestOutcomesThatAreNotStoredAreLogged(t *testing.T) {
+	for text, err := range map[string]error{
+		"its outcome is not stored": status.Error(codes.Unavailable, "NO_LEADER: wait"),
+		"the job may run twice":     nil,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			q, client := startQueue(t, numbered(5)...)
+			q.ackError, q.lost = err, numbered(5)
+			workOn(t, client, WorkerConfig{}, 5, succeed)
+			if strings.Count(q.log.String(), text) != 5 || time.Since(q.began) > stopTimeout+time.Second {
+				t.Errorf("the log after %v:\n%s", time.Since(q.began), &q.log)
+			}
+		})
+	}
+}
+
+func TestFailuresWithDifferentTextsDelayNoAcknowledgementAndDoNotPileUp(t *testing.T) {
+	var o outbox
+	for !o.isCongested() {
+		if o.push(&Job{}, settlement{text: strconv.Itoa(o.count)}, time.Time{}); o.count > 100 {
+			t.Fatal("the failures pile up")
+		}
+		o.next()
+	}
+	o.push(&Job{}, settlementOf(nil), time.Time{})
+	if r := o.next(); r == nil || !r.isDone {
+		t.Error("the acknowledgement waits")
+	}
+	o.push(&Job{}, settlementOf(nil), time.Time{})
+	o.push(&Job{Record: Record{Partition: 1}}, settlementOf(nil), time.Time{})
+	if r := o.next(); r == nil || r.partition != 1 {
+		t.Error("a partition waits for another one")
 	}
 }
