@@ -1,5 +1,5 @@
-// Command driver produces and consumes with Quipu's library or with franz-go. See
-// ../../libraries.rs.
+// Command driver produces and consumes with Quipu's library or with franz-go, and runs the worker
+// of Quipu's library. See ../../libraries.rs.
 package main
 
 import (
@@ -11,6 +11,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -55,9 +56,12 @@ func main() {
 		var command string
 		var count int
 		must(fmt.Scan(&command, &count))
-		if command == "produce" {
+		switch command {
+		case "produce":
 			fmt.Println(count, produce(client, records, count).Nanoseconds())
-		} else {
+		case "work":
+			fmt.Println(count, work(client.(quipuLibrary).client, count).Nanoseconds())
+		default:
 			fmt.Println(count, consume(client, count).Nanoseconds())
 		}
 	}
@@ -83,6 +87,22 @@ func consume(client library, count int) time.Duration {
 		}
 	}
 	panic("the consumer has ended")
+}
+
+// work handles the jobs of the queue "workers", and includes the time for stopping the worker.
+func work(client *quipu.Client, count int) time.Duration {
+	working, stop := context.WithCancel(ctx)
+	defer stop()
+	var handled atomic.Int64
+	started := time.Now()
+	config := quipu.WorkerConfig{Queue: "workers", Concurrency: 16}
+	check(client.Work(working, config, func(context.Context, *quipu.Job) error {
+		if handled.Add(1) == int64(count) {
+			stop()
+		}
+		return nil
+	}))
+	return time.Since(started)
 }
 
 type quipuLibrary struct {
