@@ -48,7 +48,8 @@ mod tests {
         let json = serde_json::to_string(&ApiMessage::of(&topic)).unwrap();
         let expected = concat!(
             r#"{"name":"orders","id":"","#,
-            r#""config":{"a":"","b":"","c":"","d":"","e":""},"partitions":[],"link":""}"#
+            r#""config":{"a":"","b":"","c":"","d":"","e":""},"partitions":[],"link":"","#,
+            r#""received_bytes":0,"stored_bytes":0}"#
         );
         assert_eq!(json, expected);
         let copy =

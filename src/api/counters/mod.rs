@@ -1,6 +1,7 @@
 //! Counters of requests, records, bytes and connections. They are never reset.
 
 mod missed;
+mod shrinking;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Index;
@@ -19,9 +20,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use uuid::Uuid;
 
 use self::missed::Missed;
+use self::shrinking::Misses;
 use crate::Error;
 use crate::limits::calls::CallPermit;
-use crate::write::compression::Misses;
 
 /// Returns the name of a code as the gRPC specification writes it.
 pub fn code_name(code: Code) -> &'static str {

@@ -73,8 +73,8 @@ impl Scratch {
         Ok(plain)
     }
 
-    /// Compresses `plain` into one Zstandard frame in this buffer. Returns `None` if the frame needs
-    /// more than `bytes_max` bytes.
+    /// Compresses `plain` into one Zstandard frame in this buffer. Returns `None` if the frame
+    /// needs more than `bytes_max` bytes.
     #[cfg(feature = "server")]
     pub(super) fn compress_zstd(
         &mut self,

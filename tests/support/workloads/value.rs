@@ -25,8 +25,8 @@ impl Value {
         Self { producer: (id >> COUNTER_BITS) as u32, counter }
     }
 
-    /// Encodes the value. Its id determines the length, which is mostly small, and whether the value
-    /// shrinks. So nodes store some batches compressed, and others plain.
+    /// Encodes the value. Its id determines the length, which is mostly small, and whether the
+    /// value shrinks. So nodes store some batches compressed, and others plain.
     pub fn bytes(self) -> Vec<u8> {
         let random = mix(self.id());
         let filler = match random % 400 {
