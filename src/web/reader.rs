@@ -11,12 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use memchr::memmem::Finder;
-use prost::encoding::message;
-use quipu_api::Error;
-use quipu_api::read::records::RECORDS_FIELD;
-use quipu_protocol::batch::{
-    HeaderLine, HexOrText, RecordLine, Scratch, split_schema_id, verify_stored,
-};
+use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, split_schema_id};
 use quipu_protocol::filter::{Filter, Match};
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::error::{message_of, reason_of};
@@ -116,22 +111,17 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Decides whether a record contains the text and matches the filter, as far as these are set.
-    fn wants(&self, record: &StoredRecord) -> Result<Match, Error> {
+    fn wants(&self, record: &StoredRecord) -> Match {
         if let Some(text) = &self.text {
             let headers = record.headers.iter().filter_map(|header| header.value.as_ref());
             let mut parts = record.key.iter().chain(&record.value).chain(headers);
             if !parts.any(|part| text.find(part).is_some()) {
-                return Ok(Match::No);
+                return Match::No;
             }
         }
-        let Some(filter) = &self.filter else { return Ok(Match::Yes) };
-        // Filters read the records of batches. The first fields of a `StoredRecord` are those of
-        // such a record.
-        let mut batch = Vec::new();
-        message::encode(RECORDS_FIELD, record, &mut batch);
-        let mut scratch = Scratch::default();
-        let mut records = verify_stored(&batch, None, 1, &mut scratch)?.records();
-        Ok(records.next().map_or(Match::No, |record| filter.matches(&record)))
+        let Some(filter) = &self.filter else { return Match::Yes };
+        let headers = record.headers.iter().map(|it| (it.name.as_str(), it.value.as_deref()));
+        filter.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
     }
 }
 
@@ -271,9 +261,7 @@ impl Reader {
         let bytes = unwritten.bytes * self.selection.filter.as_ref().map_or(1, Filter::passes);
         let threads = self.threads.clone();
         let write = move || {
-            if let Err(error) = self.write_chunk(unwritten) {
-                self.fail(&error.into());
-            }
+            self.write_chunk(unwritten);
             self
         };
         self = threads.convert(bytes, write).await.ok()?;
@@ -330,28 +318,27 @@ impl Reader {
     }
 
     /// Writes records until the text has [`CHUNK_BYTES`], and keeps the others for later.
-    fn write_chunk(&mut self, mut unwritten: Unwritten) -> Result<(), Error> {
+    fn write_chunk(&mut self, mut unwritten: Unwritten) {
         let Unwritten { partition, next_offset, .. } = unwritten;
         while let Some(record) = unwritten.records.next() {
             if record.offset >= self.end_of(partition) {
                 break;
             }
-            self.write(partition, &record)?;
+            self.write(partition, &record);
             if self.has_ended {
-                return Ok(());
+                return;
             }
             if self.out.len() >= CHUNK_BYTES {
                 self.unwritten = Some(unwritten);
-                return Ok(());
+                return;
             }
         }
         self.advance(partition, next_offset);
         self.check_ends();
-        Ok(())
     }
 
     /// Writes a record, if it is selected.
-    fn write(&mut self, partition: u32, record: &StoredRecord) -> Result<(), Error> {
+    fn write(&mut self, partition: u32, record: &StoredRecord) {
         let offset = record.offset;
         let is_new = offset >= self.ends.get(&partition).copied().unwrap_or(0);
         if !is_new && let Some(lacking) = self.lacking.get_mut(&partition) {
@@ -362,10 +349,10 @@ impl Reader {
         }
         let rank = Rank { time_ms: record.append_time_ms, partition, offset };
         let is_too_old = !is_new && self.newest.as_mut().is_some_and(|it| !it.records.admits(rank));
-        let wanted = if is_too_old { Match::No } else { self.selection.wants(record)? };
+        let wanted = if is_too_old { Match::No } else { self.selection.wants(record) };
         if wanted != Match::Yes {
             self.unreadable += u64::from(wanted == Match::Unreadable);
-            return Ok(());
+            return;
         }
         let headers = record.headers.iter().map(|header| HeaderLine {
             name: &header.name,
@@ -387,7 +374,7 @@ impl Reader {
         match &mut self.newest {
             Some(newest) if !is_new => {
                 newest.add(rank, text);
-                return Ok(());
+                return;
             }
             // A client that follows gets all new records, also while other partitions are still
             // read to their ends.
@@ -402,7 +389,6 @@ impl Reader {
             self.advance(partition, offset + 1);
             self.mark();
         }
-        Ok(())
     }
 
     /// Names deleted records or skipped offsets. Those before the newest ones do not matter.

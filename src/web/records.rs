@@ -14,6 +14,7 @@ use quipu_api::convert::parse_filter;
 use quipu_api::limits::RECORD_BYTES_MAX;
 use quipu_api::{Error, convert};
 use quipu_protocol::batch::{BatchBuilder, Codec, Limits, Record};
+use quipu_protocol::filter::Filter;
 use quipu_protocol::newest::{WIDENING, first_offset};
 use quipu_protocol::proto;
 use quipu_protocol::proto::stream::{BytesList, Client};
@@ -262,7 +263,14 @@ async fn consume(
     let reader = loop {
         let request =
             assign(port.clone(), head, topic.clone(), partitions.clone(), start.clone()).await?;
-        let request = ConsumeAssign { end: end.map(Into::into), ..request };
+        let mut request = ConsumeAssign { end: end.map(Into::into), ..request };
+        // The node then skips other keys without decoding them. The search for the newest records
+        // must count all of them.
+        if let Some(key) = selection.filter.as_ref().and_then(Filter::only_key)
+            && newest.is_none()
+        {
+            request.key = Some(key.to_owned().into());
+        }
         let selection = selection.clone();
         let opening =
             Reader::open(port.clone(), head, request, selection, client.clone(), threads.clone());

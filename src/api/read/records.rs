@@ -32,7 +32,7 @@ pub(crate) const MESSAGE_BYTES: usize = 1 << 20;
 /// Space for the fields of a message besides its records, in bytes.
 pub(crate) const HEAD_BYTES: usize = 1 << 10;
 /// The number of the field `RecordBatch.records`.
-pub const RECORDS_FIELD: u32 = 2;
+const RECORDS_FIELD: u32 = 2;
 
 /// The form in which a client gets records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

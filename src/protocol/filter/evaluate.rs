@@ -8,6 +8,8 @@
 use std::cell::Cell;
 use std::cmp::Ordering;
 
+use memchr::memmem::Finder;
+
 use super::json::NotJson;
 use super::parse::number_in;
 use super::{Condition, Field, Literal, Match, Part, Test, Value, json};
@@ -213,10 +215,19 @@ impl Steps {
                 let characters = text.chunk_by(|_, next| next >> 6 == 0b10);
                 self.fits(pattern, characters, *ignores_case)
             }
+            (Test::Texts { texts, ignores_case }, Value::Untyped(text) | Value::Text(text)) => {
+                if self.take(text.len() + texts.len()).is_none() {
+                    false
+                } else if *ignores_case {
+                    consists_of(&text.to_ascii_lowercase(), texts)
+                } else {
+                    consists_of(text, texts)
+                }
+            }
             (Test::Matches(pattern), Value::Untyped(text) | Value::Text(text)) => {
                 self.fits(pattern, text.split(|byte| *byte == b'.'), false)
             }
-            (Test::Like { .. } | Test::Matches(_), _) => false,
+            (Test::Like { .. } | Test::Texts { .. } | Test::Matches(_), _) => false,
         }
     }
 
@@ -276,4 +287,18 @@ impl Steps {
             }
         }
     }
+}
+
+/// Returns true if `text` consists of `parts` in their order, with any bytes between them.
+fn consists_of(text: &[u8], parts: &[Finder<'_>]) -> bool {
+    let [first, middle @ .., last] = parts else {
+        return parts.iter().all(|only| only.needle() == text);
+    };
+    let inner = text.strip_prefix(first.needle()).and_then(|it| it.strip_suffix(last.needle()));
+    let Some(mut rest) = inner else { return false };
+    for part in middle {
+        let Some(start) = part.find(rest) else { return false };
+        rest = &rest[start + part.needle().len()..];
+    }
+    true
 }

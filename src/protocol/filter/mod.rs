@@ -19,6 +19,8 @@ mod tests;
 
 use std::cmp::Ordering;
 
+use memchr::memmem::Finder;
+
 use crate::batch::RecordView;
 
 /// Maximum length of a filter, in bytes.
@@ -94,6 +96,20 @@ impl Filter {
         self.matches_parts(record.key.as_deref(), record.value.as_deref(), headers)
     }
 
+    /// Returns the key if the filter is `key = 'text'`.
+    pub fn only_key(&self) -> Option<&str> {
+        let Condition::Test {
+            field: Field::Key,
+            test: Test::Compare(accepts, Literal::Text(key)),
+            is_negated: false,
+        } = &self.condition
+        else {
+            return None;
+        };
+        let is_equality = !accepts(Ordering::Less) && !accepts(Ordering::Greater);
+        is_equality.then_some(key)
+    }
+
     /// Estimates how often the filter reads each byte of a record, at worst.
     pub fn passes(&self) -> usize {
         1 + self.text_bytes / 8
@@ -141,6 +157,12 @@ enum Test {
     /// A pattern of characters.
     Like {
         pattern: Vec<Part>,
+        ignores_case: bool,
+    },
+    /// A pattern of characters without `_`: the texts around its `%`, which are searched quickly.
+    /// They are in lower case if the test ignores the case.
+    Texts {
+        texts: Vec<Finder<'static>>,
         ignores_case: bool,
     },
     /// A pattern of words between dots.

@@ -18,6 +18,7 @@ use std::cmp::Ordering;
 use std::mem::discriminant;
 use std::str::FromStr;
 
+use memchr::memmem::Finder;
 use winnow::Parser;
 use winnow::ascii::{digit1, multispace0};
 use winnow::combinator::{
@@ -194,7 +195,19 @@ fn like(text: &str, ignores_case: bool) -> Test {
             other => Part::Exactly(other.into()),
         });
     }
-    Test::Like { pattern, ignores_case }
+    let mut texts = vec![String::new()];
+    for part in &pattern {
+        match part {
+            Part::AnyOne => return Test::Like { pattern, ignores_case },
+            Part::AnyNumber => texts.push(String::new()),
+            Part::Exactly(character) => texts.last_mut().expect("there is one").push_str(character),
+        }
+    }
+    if ignores_case {
+        texts.iter_mut().for_each(|text| text.make_ascii_lowercase());
+    }
+    let texts = texts.iter().map(|text| Finder::new(text).into_owned()).collect();
+    Test::Texts { texts, ignores_case }
 }
 
 fn word_part(word: &str) -> Part {

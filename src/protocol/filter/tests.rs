@@ -132,9 +132,23 @@ fn json_of_dotnet_javascript_and_python_is_readable() {
 
 #[test]
 fn a_record_that_needs_too_many_steps_is_a_match() {
-    let filter = |length| format!("value LIKE '%{}b'", "a".repeat(length));
+    let filter = |length| format!("value LIKE '%{}_b'", "a".repeat(length));
     assert!(!matches(&filter(50), &"a".repeat(10_000)));
     assert!(matches(&filter(500), &"a".repeat(10_000)));
+}
+
+proptest::proptest! {
+    /// A pattern with `_` is compared character by character.
+    #[test]
+    fn searching_the_texts_of_a_pattern_equals_comparing_its_characters(
+        operator in "I?LIKE",
+        pattern in "[aAä%]{0,6}",
+        text in "[aAä]{0,6}",
+    ) {
+        let searched = matches(&format!("value {operator} '{pattern}'"), &text);
+        let compared = matches(&format!("value {operator} '_{pattern}'"), &format!("-{text}"));
+        proptest::prop_assert_eq!(searched, compared);
+    }
 }
 
 #[test]
