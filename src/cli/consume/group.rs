@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use super::destination::Destination;
-use super::{END_CHECK_INTERVAL, Printer, announce_gap, announce_held_back, queue, tell};
+use super::{Printer, announce_gap, announce_held_back, end_check_interval, queue, tell};
 use crate::EXIT_FAILED;
 use crate::connection::{usage_error, with_group_hint};
 use crate::output::Output;
@@ -246,7 +246,7 @@ impl Reader<'_> {
             self.output.flush()?;
             let event = tokio::select! {
                 event = self.consumer.next() => event?,
-                () = tokio::time::sleep(END_CHECK_INTERVAL) => continue,
+                () = tokio::time::sleep(end_check_interval()) => continue,
                 _ = stop.changed() => break,
             };
             self.take(event).await?;

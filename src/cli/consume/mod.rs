@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use clap::builder::{StringValueParser, TypedValueParser as _};
 use indicatif::ProgressBar;
+use memchr::memmem::Finder;
 use quipu_client::Position;
 use quipu_client::{Client, Consumer, ConsumerConfig, Error, Event, Gap, OffsetSpec, Record};
 use quipu_protocol::advice;
@@ -100,8 +103,9 @@ pub(super) struct Filter {
     #[arg(long, value_name = "KEY", conflicts_with = "group")]
     key: Option<String>,
     /// Print only records with this text in the key, the value or a header
-    #[arg(long, value_name = "TEXT", conflicts_with = "group")]
-    contains: Option<String>,
+    #[arg(long, value_name = "TEXT", conflicts_with = "group",
+        value_parser = StringValueParser::new().map(|text| Finder::new(&text).into_owned()))]
+    contains: Option<Finder<'static>>,
     /// Print only records that meet this condition, like "region = 'eu'"
     #[arg(long = "filter", value_name = "CONDITION", conflicts_with = "group")]
     condition: Option<quipu_protocol::filter::Filter>,
@@ -138,12 +142,10 @@ impl Drop for Unreadable {
 impl Filter {
     fn matches(&mut self, record: &Record) -> bool {
         let has_key = |key: &String| record.key.as_deref() == Some(key.as_bytes());
-        let has_text = |text: &String| {
+        let has_text = |text: &Finder<'_>| {
             let headers = record.headers.iter().filter_map(|header| header.value.as_deref());
             let parts = record.key.as_deref().into_iter().chain(record.value.as_deref());
-            let finds =
-                |part: &[u8]| part.windows(text.len()).any(|found| found == text.as_bytes());
-            text.is_empty() || parts.chain(headers).any(finds)
+            text.needle().is_empty() || parts.chain(headers).any(|part| text.find(part).is_some())
         };
         if !self.key.as_ref().is_none_or(has_key) || !self.contains.as_ref().is_none_or(has_text) {
             return false;
@@ -206,8 +208,6 @@ JSON: {topic, partition, offset, append_time, event_time_ms, key, value, headers
 value}]}. Keys and values are null, text, or {hex} if they are not UTF-8. If JSON is prefixed
 with a schema id, the id is printed separately as schema_id.";
 
-/// Time between two checks for the end of the partitions.
-const END_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a record after which the user is told about existing records that do not arrive.
 const STALL_TIME: Duration = Duration::from_secs(10);
 
@@ -297,6 +297,13 @@ async fn consume(
         tell(format!("position: {position}"));
     }
     Ok(())
+}
+
+/// Returns the time until the next check for the end of the partitions. It grows with the time
+/// since the first check, so that a short command ends promptly and a long one checks rarely.
+fn end_check_interval() -> Duration {
+    static FIRST_CHECK: LazyLock<Instant> = LazyLock::new(Instant::now);
+    (FIRST_CHECK.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(500))
 }
 
 /// Returns the offset at which reading ends in each partition. The latest end includes all
@@ -459,7 +466,7 @@ impl Reader {
                     }
                     // The next record may take long.
                     output.flush()?;
-                    let next = tokio::time::timeout(END_CHECK_INTERVAL, self.consumer.next());
+                    let next = tokio::time::timeout(end_check_interval(), self.consumer.next());
                     next.await.ok().transpose()?
                 }
             };

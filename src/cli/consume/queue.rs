@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::destination::{Destination, Kind, broken_pipe};
-use super::{Args, END_CHECK_INTERVAL, Printer, tell};
+use super::{Args, Printer, end_check_interval, tell};
 use crate::connection::usage_error;
 use crate::output::{Output, relay};
 
@@ -56,8 +56,7 @@ pub(super) struct Work {
     #[arg(long, value_name = "DURATION", requires = "group",
         value_parser = parse_duration)]
     processing_timeout: Option<Duration>,
-    /// Prefetch at most this many records from a queue with more than three attempts, from 0 (off)
-    /// to 1000 [default: 256]
+    /// Prefetch at most this many records from a queue, from 0 (off) to 1000 [default: 256]
     #[arg(long, value_name = "N", requires = "group", allow_negative_numbers = true,
         value_parser = clap::value_parser!(u16).range(..=1_000))]
     prefetch: Option<u16>,
@@ -174,7 +173,7 @@ async fn wait_until_empty(client: &Client, queue: &str) -> Result<(), Error> {
         if offsets.iter().all(|offset| offset.lag == Some(0)) {
             return Ok(());
         }
-        sleep(END_CHECK_INTERVAL).await;
+        sleep(end_check_interval()).await;
     }
 }
 
