@@ -45,9 +45,11 @@ const INSPECTION_TIME: Duration = Duration::from_secs(1);
 /// The longest time for which a new coordinator waits for the clients of an idle declared queue.
 /// Without a limit, regular elections would keep a queue with a long idle timeout forever.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(600);
-/// Minimum time between two assignments of a group. Clients that join and leave all the time cause
-/// no more commands.
+/// The time that an assignment of a group takes from its budget. So clients that join and leave all
+/// the time cause one command in this time.
 const ASSIGN_INTERVAL: Duration = Duration::from_secs(1);
+/// The budget that a group may use in advance, so that a member that joins again need not wait.
+const ASSIGN_ADVANCE: Duration = Duration::from_secs(2);
 /// Time in which several changes are collected for one assignment.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 
@@ -151,8 +153,8 @@ pub(crate) struct Coordinator {
     seen: HashMap<Id, (u64, u64)>,
     /// The metadata of the last call of [`Self::plan`].
     planned_with: Option<Arc<State>>,
-    /// The time of the last assignment of each group.
-    assigned_at: HashMap<Id, Instant>,
+    /// The time up to which the assignments of each group have used its budget.
+    spent_until: HashMap<Id, Instant>,
     /// The time since which nodes are silent or stopping.
     gone: HashMap<u64, Instant>,
     /// The time since which this node leads the metadata, at most one step too early.
@@ -210,7 +212,7 @@ impl Coordinator {
             expired: Ok(()),
             seen: HashMap::new(),
             planned_with: None,
-            assigned_at: HashMap::new(),
+            spent_until: HashMap::new(),
             gone: HashMap::new(),
             leading_since: Instant::now(),
         }
@@ -223,7 +225,7 @@ impl Coordinator {
         let has_same_topics = earlier.is_some_and(|earlier| state.has_same_replicas(&earlier));
         self.next_plan = Instant::now() + ASSIGN_INTERVAL;
         self.seen.retain(|id, _| state.groups().get(*id).is_some());
-        self.assigned_at.retain(|_, at| at.elapsed() < ASSIGN_INTERVAL);
+        self.spent_until.retain(|_, until| *until > Instant::now());
         for group in state.groups().iter() {
             if group.members.is_empty() || group.mode().is_queue() {
                 continue;
@@ -237,13 +239,15 @@ impl Coordinator {
                 continue;
             }
             self.seen.remove(&group.id);
-            if let Some(at) = self.assigned_at.get(&group.id) {
-                self.next_plan = self.next_plan.min(*at + ASSIGN_INTERVAL);
+            let now = Instant::now();
+            let spent_until = self.spent_until.get(&group.id).map_or(now, |until| now.max(*until));
+            if spent_until > now + ASSIGN_ADVANCE {
+                self.next_plan = self.next_plan.min(spent_until - ASSIGN_ADVANCE);
                 continue;
             }
             self.seen.insert(group.id, (group.generation, *digest));
             let Some(planned) = plan(state, group) else { continue };
-            self.assigned_at.insert(group.id, Instant::now());
+            self.spent_until.insert(group.id, spent_until + ASSIGN_INTERVAL);
             let deadline = Instant::now() + DEADLINE;
             match self
                 .context
@@ -255,7 +259,7 @@ impl Coordinator {
                 // The group has changed in the meantime. The next metadata causes another
                 // assignment, at once.
                 Err(ProposeError::Rejected(_)) => {
-                    self.assigned_at.remove(&group.id);
+                    self.spent_until.insert(group.id, spent_until);
                 }
                 Err(error) => {
                     failures.add(format!("group {}", group.name), error);
