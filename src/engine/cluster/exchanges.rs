@@ -23,6 +23,7 @@ use prost::{Enumeration, Message};
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
+use super::binding_tree::{BindingTree, header_paths, pattern_path};
 use super::error::Rejection;
 use super::state::{CommandResult, State};
 use crate::cluster::command::Id;
@@ -168,15 +169,16 @@ pub struct Route<'a> {
 /// All exchanges and bindings. Clones share them.
 ///
 /// * The source and the destination of each binding exist.
-/// * `by_destination` has the same bindings as `by_source`, and `patterns` has those with
-///   wildcards.
+/// * `by_destination` and `by_headers` have the same bindings as `by_source`, and `patterns` has
+///   those with wildcards.
 /// * `bytes` is the size of the [`Topology`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Exchanges {
     by_name: RedBlackTreeMapSync<String, Exchange>,
     by_source: RedBlackTreeSetSync<Binding>,
     by_destination: RedBlackTreeSetSync<(String, Binding)>,
-    patterns: RedBlackTreeSetSync<Binding>,
+    patterns: BindingTree,
+    by_headers: BindingTree,
     bytes: usize,
 }
 
@@ -246,16 +248,29 @@ impl Binding {
         Self { source: source.to_owned(), key: key.to_owned(), ..Self::default() }
     }
 
+    fn rule(&self) -> &str {
+        self.arguments.get(MATCH_ARGUMENT).map_or("all", String::as_str)
+    }
+
+    /// Returns true if a record must have all [headers](Self::headers), and not just one.
+    pub(super) fn needs_all_headers(&self) -> bool {
+        self.rule().starts_with("all")
+    }
+
+    /// Returns the arguments that are compared with the headers of a record.
+    pub(super) fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+        let counts_x = self.rule().ends_with("-with-x");
+        let all = self.arguments.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        all.filter(move |(name, _)| {
+            *name != MATCH_ARGUMENT && (counts_x || !name.starts_with("x-"))
+        })
+    }
+
     /// Returns true if the headers of a record match the arguments.
     fn matches_headers(&self, header: &HeaderLookup<'_>) -> bool {
-        let rule = self.arguments.get(MATCH_ARGUMENT).map_or("all", String::as_str);
-        let needs_all = rule.starts_with("all");
-        for (name, wanted) in &self.arguments {
-            if name == MATCH_ARGUMENT || (name.starts_with("x-") && !rule.ends_with("-with-x")) {
-                continue;
-            }
-            let is_match =
-                header(name).is_some_and(|found| wanted == ANY_VALUE || found == *wanted);
+        let needs_all = self.needs_all_headers();
+        for (name, wanted) in self.headers() {
+            let is_match = header(name).is_some_and(|found| wanted == ANY_VALUE || found == wanted);
             if is_match != needs_all {
                 // One match decides for `any`, and one mismatch for `all`.
                 return is_match;
@@ -414,8 +429,8 @@ impl Exchanges {
         match exchange.kind() {
             ExchangeKind::Fanout => matching.extend(self.bindings_of(source)),
             ExchangeKind::Headers => {
-                let all = self.bindings_of(source);
-                matching.extend(all.filter(|binding| binding.matches_headers(header)));
+                matching = self.by_headers.with_headers(source, header);
+                matching.retain(|binding| binding.matches_headers(header));
             }
             ExchangeKind::Direct | ExchangeKind::Topic => {
                 for key in keys {
@@ -425,14 +440,7 @@ impl Exchanges {
             }
         }
         if exchange.kind() == ExchangeKind::Topic {
-            for binding in self.patterns.range(Binding::first(source, "")..) {
-                if binding.source != source {
-                    break;
-                }
-                if keys.iter().any(|key| matches_words(&binding.key, key)) {
-                    matching.push(binding);
-                }
-            }
+            matching.extend(keys.iter().flat_map(|key| self.patterns.matching_words(source, key)));
         }
         matching
     }
@@ -557,8 +565,11 @@ impl Exchanges {
             return;
         }
         self.bytes += size_of(&binding);
-        if binding.key.contains(['*', '#']) {
-            self.patterns.insert_mut(binding.clone());
+        if let Some(path) = pattern_path(&binding) {
+            self.patterns.insert(&path, &binding);
+        }
+        for path in header_paths(&binding) {
+            self.by_headers.insert(&path, &binding);
         }
         self.by_destination.insert_mut((binding.destination.clone(), binding.clone()));
         self.by_source.insert_mut(binding);
@@ -570,7 +581,12 @@ impl Exchanges {
             return false;
         }
         self.bytes -= size_of(binding);
-        self.patterns.remove_mut(binding);
+        if let Some(path) = pattern_path(binding) {
+            self.patterns.remove(&path, binding);
+        }
+        for path in header_paths(binding) {
+            self.by_headers.remove(&path, binding);
+        }
         self.by_destination.remove_mut(&(binding.destination.clone(), binding.clone()));
         true
     }
@@ -672,39 +688,11 @@ fn size_of(element: &impl Message) -> usize {
     element.encoded_len() + ELEMENT_BYTES
 }
 
-/// Returns true if the words of a routing key match a pattern of [`ExchangeKind::Topic`].
-///
-/// After a mismatch, only the last `#` takes one more word. Extending an earlier `#` cannot help,
-/// so the time is never exponential.
-fn matches_words(pattern: &str, key: &str) -> bool {
-    let mut parts = pattern.split('.');
-    let mut words = key.split('.');
-    if key.is_empty() {
-        // The empty key has no word, so `*` does not match it.
-        words.next();
-    }
-    let mut after_hash = None;
-    loop {
-        let part = parts.next();
-        if part == Some("#") {
-            after_hash = Some((parts.clone(), words.clone()));
-            continue;
-        }
-        let Some(word) = words.next() else { return part.is_none() };
-        if part == Some("*") || part == Some(word) {
-            continue;
-        }
-        let Some((later_parts, later_words)) = &mut after_hash else { return false };
-        later_words.next();
-        parts = later_parts.clone();
-        words = later_words.clone();
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::collection::vec;
+    use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
+    use proptest::sample::select;
 
     use super::*;
 
@@ -741,12 +729,63 @@ mod tests {
     proptest! {
         #[test]
         fn patterns_match_as_defined(
-            parts in vec(prop::sample::select(&["a", "b", "*", "#"][..]), 1..6),
-            words in vec(prop::sample::select(&["a", "b"][..]), 0..7),
+            patterns in vec(vec(select(&["a", "b", "", "*", "#"][..]), 1..6), 1..12),
+            words in vec(select(&["a", "b", "*", "#"][..]), 0..7),
         ) {
-            let is_match = matches_words(&parts.join("."), &words.join("."));
-            prop_assert_eq!(is_match, matches_slowly(&parts, &words));
+            let names: Vec<_> = patterns.iter().map(|parts| parts.join(".")).collect();
+            let all = Exchanges::of(Topology {
+                exchanges: vec![exchange("x", ExchangeKind::Topic)],
+                bindings: names.iter().map(|name| binding("x", name, name)).collect(),
+            });
+            let routed = queues(&all, "x", &words.join("."));
+            for (parts, name) in patterns.iter().zip(&names).filter(|(_, name)| !name.is_empty()) {
+                let is_match = matches_slowly(parts, &words);
+                prop_assert_eq!(routed.contains(&&**name), is_match, "{}", name);
+            }
         }
+
+        #[test]
+        fn headers_find_the_bindings_that_a_test_of_each_would_find(
+            rules in vec((select(&MATCH_VALUES[..]), headers()), 1..12),
+            record in headers(),
+        ) {
+            let mut bindings = Vec::new();
+            for (n, (rule, mut arguments)) in rules.into_iter().enumerate() {
+                arguments.insert(MATCH_ARGUMENT.to_owned(), rule.to_owned());
+                bindings.push(Binding { arguments, ..binding("x", "#", &n.to_string()) });
+            }
+            let exchanges = vec![exchange("x", ExchangeKind::Headers)];
+            let empty = Exchanges::of(Topology { exchanges: exchanges.clone(), bindings: vec![] });
+            let mut all = Exchanges::of(Topology { exchanges, bindings: bindings.clone() });
+            let header = |name: &str| record.get(name).cloned();
+            let matching = bindings.iter().filter(|binding| binding.matches_headers(&header));
+            let expected = BTreeSet::from_iter(matching.map(|binding| &*binding.destination));
+            prop_assert!(all.route("x", &[], &header).queues.into_keys().eq(expected));
+            all.unbind(bindings);
+            prop_assert_eq!(all, empty);
+        }
+    }
+
+    fn headers() -> impl Strategy<Value = BTreeMap<String, String>> {
+        let value = select(&["1", "2", ANY_VALUE][..]).prop_map(str::to_owned);
+        btree_map(select(&["a", "b", "x-c"][..]).prop_map(str::to_owned), value, 0..3)
+    }
+
+    #[test]
+    fn a_record_is_not_compared_with_the_bindings_of_other_values() {
+        let of_user = |n: u32| Binding {
+            arguments: [("kind".into(), "mail".into()), ("user".into(), n.to_string())].into(),
+            ..binding("x", "", &n.to_string())
+        };
+        let exchanges = vec![exchange("x", ExchangeKind::Headers)];
+        let all = Exchanges::of(Topology { exchanges, bindings: (0..500).map(of_user).collect() });
+        let lookups = std::cell::Cell::new(0);
+        let header = |name: &str| {
+            lookups.set(lookups.get() + 1);
+            Some(if name == "kind" { "mail" } else { "17" }.to_owned())
+        };
+        assert!(all.route("x", &[], &header).queues.into_keys().eq(["17"]));
+        assert!(lookups.get() < 10, "{} lookups", lookups.get());
     }
 
     #[test]

@@ -29,6 +29,7 @@
 
 mod addresses;
 pub mod balance;
+mod binding_tree;
 pub mod bucket;
 mod clocks;
 pub mod command;
