@@ -8,7 +8,7 @@ const PAUSE: [(&str, &str); 1] =
     [("pause-after-kill/partitions=16", "kill -9 of one of three servers")];
 const STEADY_LOADS: [(&str, &str); 2] = [
     ("steady/partitions=6/rate=500", "500 records per second, 6 partitions"),
-    ("steady/partitions=100/rate=5000", "5,000 records per second, 100 partitions"),
+    ("steady/partitions=100/rate=2000", "2,000 records per second, 100 partitions"),
 ];
 /// The sides, each with its label.
 const SIDES: [(&str, &str); 6] = [

@@ -1,7 +1,6 @@
 //! The usual loads: one producer and one consumer of Kafka's Java client, with default settings.
 //!
-//! The same client program uses three brokers of Kafka and three nodes of Quipu. Both clusters run
-//! all loads, in the same order and for the same time, so both are equally warm. The flood also
+//! The same client program uses three brokers of Kafka and three nodes of Quipu. The flood also
 //! runs with `durability=memory`, which promises what Kafka promises by default, and with the two
 //! ways in which Kafka can be told to compress: in its brokers, and in its clients.
 
@@ -19,18 +18,14 @@ use quipu_benches::processes::{Nodes, Process};
 use quipu_benches::values::random_bytes;
 use tokio::runtime::Runtime;
 
-use crate::{LAP, LOAD, LONG_LAP, comparison, kafka};
+use crate::{LAP, LOAD, LONG_LAP, ROUNDS, WARM_UP, comparison, kafka};
 
-const ROUNDS: usize = 3;
-/// The time for which both sides run a flood before its race. The first round does not count either.
-/// The JVMs compile their code in this time: those of the brokers need a minute.
-const FLOOD_WARM_UP_SECONDS: u64 = 60;
-/// The same for a further variant of the flood, for which mostly its client has to become warm.
-const VARIANT_WARM_UP_SECONDS: u64 = 20;
+/// The time for which a side runs a load before its race, so that the JVM of the client compiles
+/// its code. The first round does not count either.
+const CLIENT_WARM_UP: Duration = Duration::from_secs(10);
 
-/// The loads at a fixed rate: the partitions, the records per second, and the seconds of the
-/// warm-up. A client with fewer records needs longer to become warm.
-const STEADY_LOADS: [(usize, usize, u64); 3] = [(6, 500, 30), (100, 2_000, 40), (100, 5_000, 40)];
+/// The loads at a fixed rate: the partitions, and the records per second.
+const STEADY_LOADS: [(usize, usize); 2] = [(6, 500), (100, 2_000)];
 
 /// A side of a race.
 struct Side {
@@ -38,34 +33,31 @@ struct Side {
     is_kafka: bool,
     /// The load of `drivers/Clients.java`.
     load: &'static str,
-    warm_up_seconds: u64,
+    warm_up: Duration,
 }
 
 impl Side {
-    const fn flood(name: &'static str, is_kafka: bool) -> Self {
-        Self { name, is_kafka, load: "flood", warm_up_seconds: FLOOD_WARM_UP_SECONDS }
-    }
-
-    const fn variant(name: &'static str, is_kafka: bool, load: &'static str) -> Self {
-        Self { name, is_kafka, load, warm_up_seconds: VARIANT_WARM_UP_SECONDS }
+    const fn new(name: &'static str, is_kafka: bool, load: &'static str) -> Self {
+        Self { name, is_kafka, load, warm_up: CLIENT_WARM_UP }
     }
 }
 
 /// Only the first two sides apply to values that do not shrink.
 const FLOOD_SIDES: [Side; 5] = [
-    Side::flood("kafka-r3-default", true),
-    Side::flood("quipu-r3-synced", false),
-    Side::variant("quipu-r3-memory", false, "flood-memory"),
-    Side::variant("kafka-r3-topic-zstd", true, "flood-topic-zstd"),
-    Side::variant("kafka-r3-client-zstd", true, "flood-client-zstd"),
+    // This also warms the brokers up.
+    Side { warm_up: WARM_UP, ..Side::new("kafka-r3-default", true, "flood") },
+    Side::new("quipu-r3-synced", false, "flood"),
+    Side::new("kafka-r3-topic-zstd", true, "flood-topic-zstd"),
+    Side::new("kafka-r3-client-zstd", true, "flood-client-zstd"),
+    Side::new("quipu-r3-memory", false, "flood-memory"),
 ];
 
 /// Compares JSON events with keys, at the maximum rate and at fixed ones.
 pub(crate) fn with_events(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let Some(clusters) = Clusters::start(directory.path(), runtime, Input::Events) else { return };
     clusters.flood(board, 100, true, &FLOOD_SIDES);
-    for (partitions, records_per_second, warm_up_seconds) in STEADY_LOADS {
-        let side = |name, is_kafka| Side { name, is_kafka, load: "steady", warm_up_seconds };
+    for (partitions, records_per_second) in STEADY_LOADS {
+        let side = |name, is_kafka| Side::new(name, is_kafka, "steady");
         let sides = [side("kafka-r3-default", true), side("quipu-r3-synced", false)];
         let numbers = [partitions, records_per_second, LOAD.record_bytes];
         let parameters = format!("partitions={partitions}/rate={records_per_second}");
@@ -77,7 +69,7 @@ pub(crate) fn with_events(board: &mut Scoreboard, directory: &BenchDirectory, ru
 /// Compares log lines without keys.
 pub(crate) fn with_logs(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let Some(clusters) = Clusters::start(directory.path(), runtime, Input::Logs) else { return };
-    clusters.flood(board, 16, false, &FLOOD_SIDES);
+    clusters.flood(board, 16, false, &FLOOD_SIDES[..4]);
 }
 
 /// Compares values with keys that do not shrink.
@@ -141,7 +133,7 @@ impl<'a> Clusters<'a> {
         let values = (self.input, LOAD.record_bytes);
         let load = (side.load, numbers);
         let mut driver = kafka::drive_java(servers, Vec::new(), self.root, load, values)?;
-        driver.publish(Duration::from_secs(side.warm_up_seconds))?;
+        driver.publish(side.warm_up)?;
         Some(driver)
     }
 

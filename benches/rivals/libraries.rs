@@ -22,9 +22,9 @@ use uuid::Uuid;
 
 use crate::comparison;
 
-const TOPIC: &str = "libraries";
+pub(crate) const TOPIC: &str = "libraries";
 /// Number of records in a lap.
-const RECORDS: usize = 200_000;
+const RECORDS: usize = 100_000;
 /// Number of different keys and values, so that no value occurs twice in a batch.
 const VARIANTS: usize = 8_000;
 const ROUNDS: usize = 3;

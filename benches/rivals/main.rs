@@ -8,6 +8,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a bench that cannot continue fails")]
 
+mod backlog;
 mod chart;
 mod conditional;
 mod defaults;
@@ -51,13 +52,13 @@ const VALUES: (Input, usize) = (LOAD.input, LOAD.record_bytes);
 const QUEUE_LOAD: Load = Load { streams: 4, connections: 16, in_flight: 16 * 16, ..LOAD };
 const LAP: Duration = Duration::from_secs(3);
 /// Kafka is slow for some seconds after a pause.
-const LONG_LAP: Duration = Duration::from_secs(10);
-const ROUNDS: usize = 5;
+const LONG_LAP: Duration = Duration::from_secs(7);
+const ROUNDS: usize = 3;
 /// Time for which Kafka works before the race, because the JVM compiles code while it runs.
-const WARM_UP: Duration = Duration::from_secs(60);
+const WARM_UP: Duration = Duration::from_secs(45);
 /// The load while a server is killed: a connection for each partition.
 const PAUSED_LOAD: Load = Load { connections: 16, in_flight: 16, ..LOAD };
-const PAUSE_ROUNDS: usize = 2;
+const PAUSE_ROUNDS: usize = 1;
 /// Number of partitions that together should be about as fast as sixteen.
 const MANY: u32 = 1_000;
 /// Retention size of each of the many partitions. Each receives twice this amount before the
@@ -76,7 +77,7 @@ const PARTS: [(&str, Part); 19] = [
     ("keys-1000", |board, directory, runtime| keys(board, directory, runtime, 1_000)),
     ("fan-out", fan_out),
     ("queues", queues),
-    ("backlog", backlog),
+    ("backlog", backlog::compare),
     ("perftest", perftest::compare),
     ("topics", topics),
     ("settings", other_settings),
@@ -233,18 +234,6 @@ fn queues(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime)
     race(board, &ahead, others, ("work-ahead", LAP.as_millis()), || lap(true));
 }
 
-/// Compares the default `Worker` with workers of NATS that fetch 100 records at a time.
-fn backlog(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
-    const RECORDS: u64 = 160_000;
-    let load = Load { record_bytes: 100, in_flight: 100 * QUEUE_LOAD.connections, ..QUEUE_LOAD };
-    let nats = nats::start(directory.path(), Setup { replicas: 3, is_synced: true }, load);
-    let nodes = Nodes::start(runtime, directory.path(), 3);
-    let workers = Workers::create(runtime, &nodes, load);
-    let quipu = || runtime.block_on(workers.drain(RECORDS));
-    let comparison = Comparison { bytes: 100, ..comparison("queues", "backlog", 1.0) };
-    race(board, &comparison, &mut [("nats-r3-synced", nats)], ("drain", RECORDS.into()), quipu);
-}
-
 /// Compares the processor time for topics around number 10,000 with that around number 100. If
 /// the nodes may not open enough files for 10,000 topics, the last topics that fit count instead.
 fn topics(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
@@ -369,7 +358,7 @@ fn transactions(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Ru
     let Some((servers, brokers)) = kafka::start_brokers(&root.join("kafka"), "") else { return };
     let kafka = warm_up(kafka::drive_java(&servers, brokers, &root, load, values));
     let nodes = Nodes::start(runtime, &root, 3);
-    let quipu = warm_up(kafka::drive_java(&nodes.addresses, Vec::new(), &root, load, values));
+    let quipu = kafka::drive_java(&nodes.addresses, Vec::new(), &root, load, values);
     let (Some(mut quipu), Some(mut kafka)) = (quipu, kafka) else { return };
     let sides: &mut [(&str, TimedLap<'_>)] = &mut [
         ("kafka-r3-default", &mut || kafka.publish(LONG_LAP)),

@@ -19,47 +19,38 @@ use tokio::runtime::Runtime;
 use crate::{LOAD, LONG_LAP, comparison, rabbitmq};
 
 const ROUNDS: usize = 3;
-const QUEUE_COUNTS: [usize; 2] = [1, 4];
+const QUEUES: usize = 4;
 /// Limit for the unconfirmed messages of a producer, and the prefetch count of a consumer.
 const IN_FLIGHT: usize = 200;
 /// Each lap starts a JVM, which compiles its code during this time. The time does not count.
-const WARM_UP: Duration = Duration::from_secs(10);
+const WARM_UP: Duration = Duration::from_secs(7);
 
-/// Compares RabbitMQ and Quipu with each number of queues.
 pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
     let Some([libraries]) = installed("PerfTest", ["perftest/libs"]) else { return };
     let root = directory.path();
     let Some((servers, _processes)) = rabbitmq::start_nodes(&root.join("rabbitmq")) else { return };
     let nodes = Nodes::start(runtime, root, 3);
     let laps = Cell::new(0_u32);
-    let lap = |addresses: &[String], queues: usize| {
+    let lap = |addresses: &[String]| {
         // Each lap has new queues, because consumers would also count the rest of an earlier lap.
         laps.set(laps.get() + 1);
-        run(&libraries, addresses, queues, &format!("lap-{}", laps.get()), root)
+        run(&libraries, addresses, &format!("lap-{}", laps.get()), root)
     };
-    for queues in QUEUE_COUNTS {
-        let sides: &mut [(&str, TimedLap<'_>)] = &mut [
-            ("rabbitmq-r3-synced", &mut || lap(&servers, queues)),
-            ("quipu-r3-synced", &mut || lap(&nodes.addresses, queues)),
-        ];
-        board.race(&comparison("perftest", format!("queues={queues}"), 1.0), sides, ROUNDS);
-    }
+    let sides: &mut [(&str, TimedLap<'_>)] = &mut [
+        ("rabbitmq-r3-synced", &mut || lap(&servers)),
+        ("quipu-r3-synced", &mut || lap(&nodes.addresses)),
+    ];
+    board.race(&comparison("perftest", format!("queues={QUEUES}"), 1.0), sides, ROUNDS);
 }
 
 /// Runs PerfTest with queues whose names begin with `name`. Returns `None` and prints the reason if
 /// it fails.
-fn run(
-    libraries: &Path,
-    servers: &[String],
-    queues: usize,
-    name: &str,
-    root: &Path,
-) -> Option<Work> {
+fn run(libraries: &Path, servers: &[String], name: &str, root: &Path) -> Option<Work> {
     // PerfTest chooses a random node for each connection.
     let urls: Vec<String> = servers.iter().map(|address| format!("amqp://{address}")).collect();
     let options = format!(
         "--uris {urls} --quorum-queue --queue-pattern {name}-%d --queue-pattern-from 1 \
-         --queue-pattern-to {queues} --producers {queues} --consumers {queues} --size {bytes} \
+         --queue-pattern-to {QUEUES} --producers {QUEUES} --consumers {QUEUES} --size {bytes} \
          --flag persistent --confirm {IN_FLIGHT} --qos {IN_FLIGHT} --time {seconds}",
         urls = urls.join(","),
         bytes = LOAD.record_bytes,

@@ -15,7 +15,7 @@ use crate::processes::{Pipes, Process};
 use crate::values::Values;
 
 /// The time for which pauses are measured, and the time after which a server is killed.
-pub const PAUSE_LAP: Duration = Duration::from_secs(25);
+pub const PAUSE_LAP: Duration = Duration::from_secs(20);
 pub const KILL_AFTER: Duration = Duration::from_secs(3);
 
 /// The load of a comparison.

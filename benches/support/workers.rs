@@ -1,14 +1,10 @@
 //! Workers of queues in Quipu, with the loads that `rivals/drivers/src/main.rs` describes for other
 //! servers.
 
-use std::convert::Infallible;
-use std::future::ready;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use quipu::batch::Record;
-use quipu::client::{Client, NewTopic, OffsetSpec, Producer, ProducerConfig, Worker, WorkerConfig};
+use quipu::client::{Client, NewTopic, OffsetSpec, Producer, ProducerConfig};
 use quipu::proto::v1::work_request::Call;
 use quipu::proto::v1::work_response::Outcome;
 use quipu::proto::v1::{
@@ -16,7 +12,7 @@ use quipu::proto::v1::{
 };
 use quipu_testing::stubs::QueueServiceClient;
 use tokio::runtime::Runtime;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -66,36 +62,6 @@ impl Workers {
             tasks.spawn(worker.run(started + time, asks_ahead));
         }
         Work::new(tasks.join_all().await.into_iter().sum(), started.elapsed())
-    }
-
-    /// Stores a backlog. Then measures how long workers with the default settings need for it.
-    pub async fn drain(&self, records: u64) -> Work {
-        let producer = self.clients[0].producer(ProducerConfig::new(TOPIC)).await.unwrap();
-        let values = self.load.values();
-        for n in 0..records {
-            let record = Record { value: Some(values.get(n)), ..Record::default() };
-            drop(producer.send(&record).await.unwrap());
-        }
-        producer.close(Duration::MAX).await.unwrap();
-        let started = Instant::now();
-        let progress = Arc::new((AtomicU64::new(records), Notify::new()));
-        let workers: Vec<_> =
-            self.clients.iter().map(|client| client.worker(WorkerConfig::new(QUEUE))).collect();
-        for worker in workers.clone() {
-            let progress = progress.clone();
-            tokio::spawn(async move {
-                let (left, emptied) = &*progress;
-                while let Ok(job) = worker.next().await {
-                    worker.process(&job, ready(Ok::<(), Infallible>(()))).await;
-                    if left.fetch_sub(1, Ordering::Relaxed) == 1 {
-                        emptied.notify_one();
-                    }
-                }
-            });
-        }
-        progress.1.notified().await;
-        futures_util::future::try_join_all(workers.iter().map(Worker::close)).await.unwrap();
-        Work::new(records, started.elapsed())
     }
 }
 

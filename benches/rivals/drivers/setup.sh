@@ -20,6 +20,7 @@ build_library_drivers() {
     local built=$PWD/target/peers/libraries source=$PWD/benches/rivals/drivers/libraries
     python3 -m venv "$built/env" || return
     "$built/env/bin/pip" install --quiet confluent-kafka==2.16.2 'aiokafka[zstd]==0.15.0' \
+        pika==1.5.2 \
         ./src/sdk/python || return
     printf '#!/bin/sh\nexec %q %q "$@"\n' "$built/env/bin/python" "$source/driver.py" \
         >"$built/python"

@@ -112,7 +112,7 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     pub(crate) async fn connect(servers: &str, consumers: usize) -> anyhow::Result<Self> {
-        connect(servers, 1, 1).await?;
+        connect(servers, 1, 1, &Bytes::new()).await?;
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition_offset(TOPIC, 0, Offset::Beginning)?;
         let consumer = |_| {

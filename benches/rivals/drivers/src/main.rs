@@ -88,7 +88,9 @@ trait Publisher: Send + Sync + 'static {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [kind, numbers @ .., values, addresses] = arguments.as_slice() else { anyhow::bail!(USAGE) };
+    let [kind, numbers @ .., values, addresses] = arguments.as_slice() else {
+        anyhow::bail!(USAGE)
+    };
     let values = Bytes::from(std::fs::read(values).context("cannot read the values")?);
     let numbers: Result<Vec<usize>, _> = numbers.iter().map(|text| text.parse()).collect();
     let numbers = numbers.context("invalid number")?;
@@ -106,8 +108,12 @@ async fn main() -> anyhow::Result<()> {
         }
         #[cfg(feature = "kafka")]
         ("kafka-fan-out", [1, consumers, record_bytes, 1]) => {
-            serve(vec![kafka::FanOut::connect(addresses, *consumers).await?], values.slice(..*record_bytes), 1)
-                .await
+            serve(
+                vec![kafka::FanOut::connect(addresses, *consumers).await?],
+                values.slice(..*record_bytes),
+                1,
+            )
+            .await
         }
         #[cfg(feature = "kafka")]
         ("kafka", [streams, connections, record_bytes, in_flight]) => {

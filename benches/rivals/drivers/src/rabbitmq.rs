@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 
 use super::{LOOK_EVERY, Publisher, TIMEOUT};
 
-/// Time without a record after which a worker stores more.
+/// Time without a record after which a worker considers its queue empty.
 const IDLE: Duration = Duration::from_millis(100);
 /// `delivery_mode` of records that survive a restart.
 const PERSISTENT: u8 = 2;
@@ -68,7 +68,7 @@ async fn open(server: &str, queue: &str, batch: u16) -> anyhow::Result<Rabbitmq>
 }
 
 impl Rabbitmq {
-    async fn store(&self, record: &[u8]) -> anyhow::Result<()> {
+    async fn store_one(&self, record: &[u8]) -> anyhow::Result<()> {
         let properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
         let options = BasicPublishOptions::default();
         let queue = self.queue.as_str().into();
@@ -76,6 +76,19 @@ impl Rabbitmq {
         let confirmation = confirm.await?.await?;
         anyhow::ensure!(confirmation.is_ack(), "a record was not confirmed");
         Ok(())
+    }
+
+    /// Receives and acknowledges up to `count_max` records, until none comes. Returns their number.
+    async fn process(&self, count_max: usize) -> anyhow::Result<u64> {
+        let mut consumer = self.consumer.lock().await;
+        let mut count = 0;
+        for _ in 0..count_max {
+            let Ok(next) = tokio::time::timeout(IDLE, consumer.next()).await else { break };
+            let delivery = next.context("the consumer has ended")??;
+            delivery.ack(BasicAckOptions::default()).await?;
+            count += 1;
+        }
+        Ok(count)
     }
 }
 
@@ -91,17 +104,19 @@ impl Publisher for Rabbitmq {
         batch: usize,
         _: bool,
     ) -> anyhow::Result<u64> {
-        let mut consumer = self.consumer.lock().await;
         let mut count = 0;
         while Instant::now() < end {
-            try_join_all((0..batch).map(|_| self.store(&record))).await?;
-            for _ in 0..batch {
-                let Ok(next) = tokio::time::timeout(IDLE, consumer.next()).await else { break };
-                let delivery = next.context("the consumer has ended")??;
-                delivery.ack(BasicAckOptions::default()).await?;
-                count += 1;
-            }
+            self.store(&record, batch).await?;
+            count += self.process(batch).await?;
         }
         Ok(count)
+    }
+
+    async fn store(&self, record: &Bytes, count: usize) -> anyhow::Result<()> {
+        try_join_all((0..count).map(|_| self.store_one(record))).await.map(drop)
+    }
+
+    async fn drain(&self, _: usize) -> anyhow::Result<u64> {
+        self.process(usize::MAX).await
     }
 }

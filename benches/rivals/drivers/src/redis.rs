@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use redis::aio::MultiplexedConnection;
 
-use super::{LOOK_EVERY, TIMEOUT, Publisher};
+use super::{LOOK_EVERY, Publisher, TIMEOUT};
 
 /// Size of all streams together. Redis has all records in memory.
 const KEPT_BYTES: usize = 256 << 20;
