@@ -66,7 +66,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // The command line finds the fields of a message by its name.
     config.enable_type_names();
     // They are results of commands, which are compared.
-    for message in ["Coordinated", "TransactionEnd"] {
+    for message in ["Coordinated", "Leased", "TransactionEnd"] {
         config.type_attribute(format!("quipu.internal.v1.{message}"), "#[derive(Eq)]");
     }
     config.compile_fds(descriptors)?;

@@ -8,6 +8,7 @@
 //! | `primary` | keeps applications out of a standby |
 //! | `producer_ids` | hands out the ids of producers |
 //! | `measurements`, `history` | sizes and lags on all nodes, and the load of the last hour |
+//! | `lines` | the workers that wait for records |
 //! | `key_orders`, `obstacle`, `pair`, `scanned`, `time_index`, `writers` | the state of features |
 //!
 //! # Invariants
@@ -18,6 +19,7 @@ pub mod balancer;
 pub(crate) mod freshness;
 pub(crate) mod history;
 pub(crate) mod key_orders;
+mod lines;
 pub mod lookup;
 pub mod measurements;
 pub mod obstacle;
@@ -49,6 +51,7 @@ use tokio::time::{Instant, sleep};
 use self::balancer::BalancerChecks;
 use self::freshness::{Confirmations, Freshness};
 use self::key_orders::KeyOrders;
+use self::lines::Lines;
 use self::measurements::Measured;
 use self::obstacle::Obstacles;
 use self::pair::Peer;
@@ -117,6 +120,7 @@ struct Inner {
     measured: Measured,
     obstacles: Obstacles,
     scanned: Scanned,
+    lines: Lines,
     key_orders: KeyOrders,
     time_index: TimeIndex,
     writers: Writers,
@@ -175,6 +179,7 @@ impl Context {
             measured: Measured::default(),
             obstacles: Obstacles::default(),
             scanned: Scanned::default(),
+            lines: Lines::default(),
             key_orders: KeyOrders::default(),
             time_index: TimeIndex::default(),
             writers: Writers::default(),
@@ -209,6 +214,10 @@ impl Context {
     /// Returns what this node remembers about the other cluster of its pair.
     pub fn peer(&self) -> &Peer {
         &self.0.peer
+    }
+
+    pub(crate) fn lines(&self) -> &Lines {
+        &self.0.lines
     }
 
     pub(crate) fn scanned(&self) -> &Scanned {

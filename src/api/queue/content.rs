@@ -12,10 +12,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quipu_engine::group::Group;
 use quipu_engine::partition::{
     Command, Content, DeliveryId, Handle, SETTLED_MAX, SettleRecords, Settlement,
 };
+use quipu_protocol::batch::plain_bytes;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
@@ -25,8 +27,11 @@ use crate::limits::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::partitions::GroupPartition;
 use crate::read::fetch::fetch;
-use crate::read::records::select;
+use crate::read::records::{records_at, select};
 use crate::{Context, Error};
+
+/// The distance between two wanted offsets from which on a [`Lookup`] skips the batches in between.
+const GAP_MIN: u64 = 32;
 
 /// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas
 /// delete their files at different times.
@@ -92,6 +97,75 @@ pub async fn read_from(
     Ok(Read { contents, end: response.next_offset.min(offsets.end) })
 }
 
+/// Reads the records at scattered offsets in ascending order, and each of their batches once.
+pub(super) struct Lookup<'a> {
+    context: &'a Context,
+    partition: &'a GroupPartition,
+    /// In ascending order.
+    offsets: Vec<u64>,
+    call: RequestContext,
+    /// The result of the last read, without the records that were returned.
+    pub(super) read: Read,
+}
+
+impl<'a> Lookup<'a> {
+    pub(super) fn new(
+        context: &'a Context,
+        partition: &'a GroupPartition,
+        offsets: impl Iterator<Item = u64>,
+        call: RequestContext,
+    ) -> Self {
+        Self { context, partition, offsets: offsets.collect(), call, read: Read::default() }
+    }
+
+    /// Returns the record at one of the offsets, or `None` if the log has none there.
+    pub(super) async fn take(&mut self, offset: u64) -> Result<Option<Content>, Error> {
+        if offset >= self.read.end {
+            self.read = self.read_from(offset).await?;
+        }
+        Ok(self.read.contents.remove(&offset))
+    }
+
+    async fn read_from(&self, first: u64) -> Result<Read, Error> {
+        let Self { context, partition: GroupPartition { topic, target }, call, .. } = *self;
+        let wanted = self.within(first..u64::MAX);
+        assert_eq!(wanted.first(), Some(&first), "the offset must be one of the wanted ones");
+        let near = wanted.windows(2).take_while(|pair| pair[1] - pair[0] < GAP_MIN).count();
+        let end = wanted[near] + 1;
+        let response = fetch_from(context, topic, target, first..end, call).await?;
+        if response.next_offset <= first {
+            // DURABILITY: the replica does not have the offset yet, which can have a record.
+            return Err(REPLICA_IS_BEHIND);
+        }
+        let mut read = Read { end: response.next_offset.min(end), ..Read::default() };
+        for stored in response.batches {
+            let batch_end = stored.base_offset + u64::from(stored.record_count);
+            read.end = read.end.max(batch_end);
+            let offsets = self.within(stored.base_offset.max(first)..batch_end).to_vec();
+            let (Some(&start), Some(&last)) = (offsets.first(), offsets.last()) else { continue };
+            let found = context.compute(plain_bytes(stored.payload()), move |scratch| {
+                let mut contents = Vec::with_capacity(offsets.len());
+                for (offset, record) in records_at(&stored, start..last + 1, scratch)? {
+                    if offsets.binary_search(&offset).is_ok() {
+                        let record = Bytes::copy_from_slice(record.encoded());
+                        let append_time_ms = stored.append_time_ms;
+                        contents.push((offset, Content { append_time_ms, record }));
+                    }
+                }
+                Ok(contents)
+            });
+            read.contents.extend(found.await?);
+        }
+        Ok(read)
+    }
+
+    /// Returns the wanted offsets within a range.
+    pub(super) fn within(&self, range: Range<u64>) -> &[u64] {
+        let later = &self.offsets[self.offsets.partition_point(|it| *it < range.start)..];
+        &later[..later.partition_point(|it| *it < range.end)]
+    }
+}
+
 /// Reads a single record from the log. Returns `None` if there is none at this offset.
 pub(crate) async fn read(
     context: &Context,
@@ -142,12 +216,11 @@ pub async fn keep(
         if open.first().is_none_or(|first| first.offset >= end) {
             return Ok(());
         }
+        let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
+        let mut lookup = Lookup::new(context, partition, open.iter().map(|it| it.offset), call);
         for open in open.into_iter().take_while(|open| open.offset < end) {
-            let call = RequestContext::with_default_timeout(CallSource::LOCAL_ONLY);
             from = open.offset + 1;
-            let Some(content) = read(context, partition, open.offset, call).await? else {
-                continue;
-            };
+            let Some(content) = lookup.take(open.offset).await? else { continue };
             let bytes = content.record.len() as u64;
             is_full = bytes > free;
             if is_full {

@@ -290,8 +290,8 @@ pub(super) async fn find_expired(
 
 /// Drops the expired records among the next open records of a queue, from an offset on.
 ///
-/// A keyed or filtered queue leases one record at a time. If each expired record of a backlog
-/// needed a lease, the records behind the backlog would expire meanwhile.
+/// A worker may lease one record at a time. If each expired record of a backlog needed a lease, the
+/// records behind the backlog would expire meanwhile.
 pub(super) async fn drop_open(
     context: &Context,
     queue: &Group,

@@ -11,12 +11,13 @@ use quipu_engine::partition::{Content, LeaseDead, SETTLED_MAX, Settlement};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use super::content::Lookup;
 use super::declared::check_not_exclusive;
 use super::expiry::{Expiry, find_expired};
 use super::lease::Demand;
 use super::open::{self, COUNT_MAX};
 use super::receive::as_queue;
-use super::{content, length, settle};
+use super::{length, settle};
 use crate::commands::{execute, execute_one};
 use crate::context::lookup::find_described_group;
 use crate::peer::RequestContext;
@@ -215,13 +216,15 @@ pub async fn list(
     let mut bytes = 0;
     for (n, partition) in selection.partitions.iter().enumerate().skip(first) {
         let left = size - response.records.len() as u32;
-        for open in selection.read(context, partition, from, left, call).await? {
+        let listed = selection.read(context, partition, from, left, call).await?;
+        let mut lookup = Lookup::new(context, partition, listed.iter().map(|it| it.offset), call);
+        for open in listed {
             from = open.offset + 1;
             let content = match &open.record {
                 _ if !request.with_records => None,
                 // The queue keeps its own copy of some records. The others are read from the log.
                 Some(record) => Some(record.clone()),
-                None => match content::read(context, partition, open.offset, call).await {
+                None => match lookup.take(open.offset).await {
                     Ok(content) => content.map(|content| content.record),
                     // A damaged or deleted record is listed without its content.
                     Err(error) if error.is_damage() || error.log_start().is_some() => None,
@@ -294,10 +297,11 @@ pub(super) async fn lease(
         letters.retain(|letter| !letter.is_deleted);
         // Only letters that fit into the response are leased.
         let mut contents = Vec::new();
+        let mut lookup = Lookup::new(context, partition, letters.iter().map(|it| it.offset), call);
         for letter in &mut letters {
             let content = match letter.record.take() {
                 Some(record) => Some(Content { append_time_ms: letter.append_time_ms, record }),
-                None => content::read(context, partition, letter.offset, call).await.ok().flatten(),
+                None => lookup.take(letter.offset).await.ok().flatten(),
             };
             bytes += content.as_ref().map_or(0, |content| content.record.len());
             let is_first = deliveries.is_empty() && contents.is_empty();
@@ -353,8 +357,7 @@ pub(crate) async fn oldest(
         ListOpenRequest { from_offset, count_max: COUNT_MAX, ..ListOpenRequest::default() };
     request.set_kind(OpenRecordKind::Leasable);
     let letters = open::list(context, queue.id, partition.target.log, request, call).await?;
-    let end = letters.last().map_or(0, |last| last.offset + 1);
-    let mut read = content::Read::default();
+    let mut lookup = Lookup::new(context, partition, letters.iter().map(|it| it.offset), call);
     let mut found = Vec::new();
     let mut bytes = 0;
     for mut letter in letters {
@@ -366,15 +369,11 @@ pub(crate) async fn oldest(
         } else if letter.is_deleted {
             None
         } else {
-            if letter.offset >= read.end {
-                read = match content::read_from(context, partition, letter.offset..end, call).await
-                {
-                    // The record stays a dead letter, where an operator finds it.
-                    Err(error) if error.is_damage() => continue,
-                    read => read?,
-                };
+            match lookup.take(letter.offset).await {
+                // The record stays a dead letter, where an operator finds it.
+                Err(error) if error.is_damage() => continue,
+                content => content?,
             }
-            read.contents.remove(&letter.offset)
         };
         bytes += content.as_ref().map_or(0, |content| content.record.len());
         found.push((letter, content));

@@ -15,17 +15,17 @@ use std::time::Duration;
 use prost::Message as _;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{
-    Command, DeliveryId, LeaseRecords, Leased, NOT_JSON, Return, SETTLED_MAX, Settlement, Upcoming,
+    Command, Content, DeliveryId, LeaseRecords, Leased, LeasedRecord, NOT_JSON, Return,
+    SETTLED_MAX, Settlement, Upcoming,
 };
 use quipu_protocol::filter::Match;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
-use quipu_protocol::types::now_ms;
+use quipu_protocol::types::{Level, now_ms};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::content::REPLICA_IS_BEHIND;
-use super::content::fetch_from;
+use super::content::{Lookup, Read};
 use super::expiry::{self, Expiry};
 use super::times::{self, Times};
 use super::upcoming::{self, Listing};
@@ -36,7 +36,6 @@ use crate::context::key_orders::KeyOrder;
 use crate::counters::add;
 use crate::peer::RequestContext;
 use crate::progress::partitions::GroupPartition;
-use crate::read::records::select;
 use crate::receipt::Receipt;
 use crate::{Context, Error};
 
@@ -58,6 +57,8 @@ pub(super) struct Demand {
     pub(super) repetition: u32,
     /// True if this node still has to search for the records that those earlier calls have leased.
     pub(super) is_repeated: bool,
+    /// See [`LeaseRecords::is_prefetch`].
+    pub(super) is_prefetch: bool,
     /// The time since which an AMQP consumer has had room for records. `None` for other workers.
     pub(super) ready_since_ms: Option<i64>,
 }
@@ -115,16 +116,18 @@ async fn lease(
         }
         let contents = lease.read(context, call).await;
         lease.has_failed_read = contents.error.is_some();
-        let mut expiry = current_expiry();
-        if lease.leased.is_redelivered {
-            expiry = expiry.without_grace();
-        }
+        let expiry = current_expiry();
+        let expiry_again = expiry.clone().without_grace();
         let unreadable = lease.find_unreadable(context, &contents.records).await?;
         let withhold = |delivery: &api::Delivery| {
             if unreadable.contains(&delivery.offset) {
                 return Some(Verdict::Reject(NOT_JSON));
             }
-            lease.withhold(delivery, &expiry, order)
+            lease.withhold(
+                delivery,
+                if delivery.redelivered { &expiry_again } else { &expiry },
+                order,
+            )
         };
         let (verdicts, deliveries) =
             verdict::decide(lease.offsets(), contents, call.accepted_bytes, withhold);
@@ -168,11 +171,13 @@ pub(super) fn end_of_new(
     order.map_or(u64::MAX, |order| order.end(partition.target.partition))
 }
 
-/// Consecutive records that were leased to a worker.
+/// The records that were leased to a worker.
 struct Lease {
     group: Arc<Group>,
     partition: GroupPartition,
     leased: Leased,
+    /// By offset.
+    records: Vec<LeasedRecord>,
     /// True if a read has failed. Other workers can have got many later records meanwhile, so the
     /// records that come again then count as redelivered.
     has_failed_read: bool,
@@ -186,11 +191,12 @@ impl Lease {
         context: &Context,
         group: &Arc<Group>,
         partition: &GroupPartition,
-        Demand { count_max, lease_ms, call_id, repetition, .. }: Demand,
+        Demand { count_max, lease_ms, call_id, repetition, is_prefetch, .. }: Demand,
         upcoming: Option<Upcoming>,
         call: RequestContext,
     ) -> Result<Self, Error> {
         let target = partition.target;
+        let takes_any = context.level() >= Level::SECOND;
         let lease = LeaseRecords {
             group: group.id,
             start: group.start_offset(target.topic(), target.partition).unwrap_or(0),
@@ -205,6 +211,8 @@ impl Lease {
             call: call_id,
             repetition,
             generation: group.first_generation(),
+            takes_any,
+            is_prefetch: is_prefetch && takes_any,
             ..LeaseRecords::default()
         };
         let applied = execute_one(context, target.log, Command::LeaseRecords(lease), call).await?;
@@ -218,6 +226,7 @@ impl Lease {
         Ok(Self {
             group: group.clone(),
             partition: partition.clone(),
+            records: leased.to_records(),
             leased,
             has_failed_read: false,
             delay_ms: sqs::delay_ms(&context.node().state(), group, &partition.topic),
@@ -236,8 +245,8 @@ impl Lease {
         end: u64,
         call: RequestContext,
     ) {
-        let Leased { delivery, has_more, has_untried, cursor, .. } = self.leased;
-        if delivery <= 1 || has_untried {
+        let Leased { has_more, has_untried, cursor, .. } = self.leased;
+        if !self.has_retries() || has_untried {
             // The queue still has records for a first delivery, so it is not stuck on retries.
             return;
         }
@@ -267,7 +276,7 @@ impl Lease {
         deliveries: &[api::Delivery],
     ) -> Result<Vec<u64>, Error> {
         let topic = &self.partition.topic;
-        if self.leased.delivery <= 1 || !upcoming::keeps_unreadable(context, &self.group, topic) {
+        if !self.has_retries() || !upcoming::keeps_unreadable(context, &self.group, topic) {
             return Ok(Vec::new());
         }
         let Listing::Matches(filter @ Some(_)) = Listing::matches_of(&self.group, topic)? else {
@@ -306,91 +315,96 @@ impl Lease {
         }
         let held_until = order.and_then(|order| order.held_until(delivery, now_ms()));
         // With `is_on_time`, the partition has found that the delivery time has come.
-        let delayed_until = if self.leased.is_on_time { None } else { times.delayed_until_ms() };
+        let is_on_time = self.record(delivery.offset).is_on_time;
+        let delayed_until = if is_on_time { None } else { times.delayed_until_ms() };
         // The later time counts. If there is neither, the record is due.
         let deliver_at_ms = delayed_until.max(held_until)?;
         Some(Verdict::Delay { deliver_at_ms })
     }
 
-    fn offsets(&self) -> Range<u64> {
-        let Leased { offset, count, .. } = self.leased;
-        offset..offset + u64::from(count)
+    fn offsets(&self) -> impl Iterator<Item = u64> {
+        self.records.iter().map(|record| record.offset)
+    }
+
+    fn record(&self, offset: u64) -> LeasedRecord {
+        let found = self.records.binary_search_by_key(&offset, |record| record.offset);
+        self.records[found.expect("the record is leased")]
+    }
+
+    fn has_retries(&self) -> bool {
+        self.records.iter().any(|record| record.delivery > 1)
     }
 
     /// Reads the records until they fill a response, or until a read fails.
     async fn read(&self, context: &Context, call: RequestContext) -> Contents {
-        let Range { start, end } = self.offsets();
-        let mut contents = Contents { records: Vec::new(), end: start, error: None };
+        let mut lookup = Lookup::new(context, &self.partition, self.offsets(), call);
+        let mut records = Vec::with_capacity(self.records.len());
         let mut bytes = 0;
-        while contents.end < end && bytes < BYTES_MAX && contents.error.is_none() {
-            let mut fetched = self.fetch(context, contents.end, call).await;
-            if let Some(log_start) = fetched.as_ref().err().and_then(Error::log_start) {
-                fetched = self.fetch_kept(context, contents.end..log_start.min(end), call).await;
+        for &LeasedRecord { offset, .. } in &self.records {
+            if bytes >= BYTES_MAX {
+                return Contents { records, end: offset, error: None };
             }
-            match fetched {
-                Ok((records, read_end)) => {
-                    bytes += records.iter().map(api::Delivery::encoded_len).sum::<usize>();
-                    contents.records.extend(records);
-                    contents.end = read_end;
+            match self.read_one(context, &mut lookup, offset, call).await {
+                Ok(Some(delivery)) => {
+                    bytes += delivery.encoded_len();
+                    records.push(delivery);
                 }
-                Err(error) => contents.error = Some(error),
+                Ok(None) => {}
+                Err(error) => return Contents { records, end: offset, error: Some(error) },
             }
         }
-        contents
+        Contents { records, end: u64::MAX, error: None }
     }
 
-    /// Reads some records from offset `next` on. Also returns the offset after them.
-    async fn fetch(
+    /// Returns the record at an offset, from the log or from the queue's state.
+    async fn read_one(
         &self,
         context: &Context,
-        next: u64,
+        lookup: &mut Lookup<'_>,
+        offset: u64,
         call: RequestContext,
-    ) -> Result<(Vec<api::Delivery>, u64), Error> {
-        let end = self.offsets().end;
-        let GroupPartition { topic, target } = &self.partition;
-        let response = fetch_from(context, topic, target, next..end, call).await?;
-        if response.next_offset <= next {
-            return Err(REPLICA_IS_BEHIND);
+    ) -> Result<Option<api::Delivery>, Error> {
+        let mut found = lookup.take(offset).await;
+        if let Some(log_start) = found.as_ref().err().and_then(Error::log_start) {
+            let deleted = lookup.within(offset..log_start.max(offset + 1));
+            lookup.read = self.read_kept(context, deleted, call).await?;
+            found = lookup.take(offset).await;
         }
-        let mut deliveries = Vec::new();
-        for stored in response.batches {
-            let append_time_ms = stored.append_time_ms;
-            for (offset, record) in select(context, stored, next..end).await? {
-                let record = api::LogRecord::decode(record);
-                let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-                deliveries.push(self.delivery(offset, append_time_ms, record));
-            }
-        }
-        Ok((deliveries, response.next_offset.min(end)))
+        let Some(Content { append_time_ms, record }) = found? else { return Ok(None) };
+        let record = api::LogRecord::decode(record);
+        let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
+        Ok(Some(self.delivery(offset, append_time_ms, record)))
     }
 
-    /// Reads records that were deleted from the log, but whose content the queue keeps. Also
-    /// returns the offset after them.
-    async fn fetch_kept(
+    /// Reads the first of some records that were deleted from the log, as far as the queue keeps
+    /// their content.
+    async fn read_kept(
         &self,
         context: &Context,
-        Range { start, end }: Range<u64>,
+        deleted: &[u64],
         call: RequestContext,
-    ) -> Result<(Vec<api::Delivery>, u64), Error> {
-        let count_max = (end - start) as u32;
+    ) -> Result<Read, Error> {
+        let Range { start, mut end } = deleted[0]..deleted[deleted.len() - 1] + 1;
+        let count_max = (end - start).min(open::COUNT_MAX.into()) as u32;
         let mut request =
             ListOpenRequest { from_offset: start, count_max, ..ListOpenRequest::default() };
         request.set_kind(OpenRecordKind::Kept);
         let log = self.partition.target.log;
-        let mut deliveries = Vec::new();
-        for open in open::list(context, self.group.id, log, request, call).await? {
-            if open.offset >= end {
-                continue;
-            }
+        let kept = open::list(context, self.group.id, log, request, call).await?;
+        if let Some(last) = kept.get(count_max as usize - 1) {
+            // DURABILITY: the list is full, so the queue may keep later records, too.
+            end = end.min(last.offset + 1);
+        }
+        let mut read = Read { end, ..Read::default() };
+        for open in kept {
             if let Some(record) = open.record {
-                let record = api::LogRecord::decode(record);
-                let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
-                deliveries.push(self.delivery(open.offset, open.append_time_ms, record));
+                let append_time_ms = open.append_time_ms;
+                read.contents.insert(open.offset, Content { append_time_ms, record });
             }
         }
-        let missed = (end - start).saturating_sub(deliveries.len() as u64);
-        context.counters().count_missed(self.group.id, missed);
-        Ok((deliveries, end))
+        let missed = deleted.iter().filter(|it| **it < end && !read.contents.contains_key(it));
+        context.counters().count_missed(self.group.id, missed.count() as u64);
+        Ok(read)
     }
 
     /// Wraps a leased record for the worker, with the receipt by which the worker settles the
@@ -403,21 +417,21 @@ impl Lease {
             partition: target.partition,
             id: self.id(offset),
         };
+        let LeasedRecord { failures, is_redelivered, .. } = self.record(offset);
         api::Delivery {
             receipt: receipt.to_string(),
             record: Some(record),
-            attempt: self.leased.failures + 1,
+            attempt: failures + 1,
             topic: topic.clone(),
             partition: target.partition,
             offset,
             append_time_ms,
-            redelivered: self.leased.is_redelivered,
+            redelivered: is_redelivered,
         }
     }
 
     fn id(&self, offset: u64) -> DeliveryId {
-        let Leased { epoch, delivery, .. } = self.leased;
-        DeliveryId { epoch, offset, delivery }
+        DeliveryId { epoch: self.leased.epoch, offset, delivery: self.record(offset).delivery }
     }
 
     /// Turns verdicts into commands, and executes them. If a command fails, its records come again

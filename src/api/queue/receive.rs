@@ -68,7 +68,7 @@ pub(super) async fn receive_from(
     call: RequestContext,
 ) -> Result<api::ReceiveResponse, Error> {
     let mut demand = demand(request)?;
-    let wait_ms = request.wait_ms.unwrap_or(WAIT_MS);
+    let wait_ms = if request.prefetch { 0 } else { request.wait_ms.unwrap_or(WAIT_MS) };
     let wait = Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
     let call = call.waiting(wait);
     let until = last_start_of_lease(call).min(Instant::now() + wait);
@@ -312,15 +312,22 @@ impl Attempt<'_> {
         orders: &KeyOrdersByTopic,
     ) -> Option<usize> {
         let Self { context, session, group, demand, until, call } = *self;
-        let Demand { call_id, is_repeated, .. } = demand;
+        let Demand { call_id, is_repeated, count_max, .. } = demand;
         let starts = partitions::starts(group, partitions).into_iter().zip(partitions);
         let searched = starts.map(|((log, start), partition)| {
             let order = orders.get(&partition.target.topic());
             Searched { log, start, end: end_of_new(group, partition, order.map(AsRef::as_ref)) }
         });
         let searched: Vec<_> = searched.collect();
-        let mut search =
-            Search { context, queue: group.id, call_id, is_repeated, partitions: &searched, call };
+        let mut search = Search {
+            context,
+            queue: group.id,
+            call_id,
+            is_repeated,
+            count_max,
+            partitions: &searched,
+            call,
+        };
         // Even with `wait_ms = 0`, a retry must find the records that an earlier attempt has
         // leased.
         let repeated_until = last_start_of_lease(call).min(Instant::now() + ELECTION_TIME);
@@ -384,7 +391,15 @@ fn demand(request: &api::ReceiveRequest) -> Result<Demand, Error> {
     let repetition = request.repetition.max(request.is_repeated.into());
     let is_repeated = repetition > 0;
     let count_max = request.max_records.max(1);
-    Ok(Demand { count_max, lease_ms, call_id, repetition, is_repeated, ready_since_ms: None })
+    Ok(Demand {
+        count_max,
+        lease_ms,
+        call_id,
+        repetition,
+        is_repeated,
+        is_prefetch: request.prefetch,
+        ready_since_ms: None,
+    })
 }
 
 /// Returns the length of a lease in milliseconds. 0 stands for the default.

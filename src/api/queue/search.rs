@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quipu_engine::partition::{Handle, QueueCall, QueueRef, ScanStart};
+use quipu_engine::partition::{Handle, QueueCall, QueueRef, QueueWait, ScanStart};
 use quipu_engine::wait;
 use quipu_protocol::proto::internal::{FindRecordsRequest, FindRecordsResponse, GroupPartition};
 use quipu_protocol::types::{Id, LogId, NodeId};
@@ -48,6 +48,8 @@ pub(super) struct Search<'a> {
     pub(super) call_id: u64,
     /// If true, only the records that the call has leased before count.
     pub(super) is_repeated: bool,
+    /// The number of records that the call will lease at most.
+    pub(super) count_max: u32,
     pub(super) partitions: &'a [Searched],
     pub(super) call: RequestContext,
 }
@@ -156,32 +158,26 @@ impl Search<'_> {
     ) -> Result<bool, Error> {
         let queue = QueueRef { group: self.queue, start };
         let call = QueueCall { queue, id: self.call_id, is_repeated: self.is_repeated, end };
-        let mut status = handle.watch();
-        let mut may_lack_scan = end == 0 && !self.is_repeated && until <= Instant::now();
-        loop {
-            // A later change ends the wait below.
-            status.mark_unchanged();
+        let may_lack_scan = end == 0 && !self.is_repeated && until <= Instant::now();
+        let handle = &handle;
+        let has_record = || async move {
             if !handle.is_leader() {
                 return Err(Error::NoLeader);
             }
-            let wait = handle.queue_wait(call).await?;
-            if wait == Some(Duration::ZERO) {
-                return Ok(true);
-            }
-            let now = Instant::now();
-            if std::mem::take(&mut may_lack_scan) {
-                wait::until(now + SCAN_WAIT_MAX, self.wait_for_scan(&handle, queue)).await;
-                continue;
-            }
-            if now >= until {
-                return Ok(false);
-            }
-            let due = wait.map_or(until, |wait| now + wait);
-            if let Ok(Err(_)) = timeout_at(due.min(until), status.changed()).await {
-                // The replica has stopped.
-                return Err(Error::NoLeader);
-            }
+            Ok(matches!(handle.queue_wait(call).await?, QueueWait::Ready(_)))
+        };
+        if has_record().await? {
+            return Ok(true);
         }
+        if may_lack_scan {
+            wait::at_most(SCAN_WAIT_MAX, self.wait_for_scan(handle, queue)).await;
+            return has_record().await;
+        }
+        if Instant::now() >= until {
+            return Ok(false);
+        }
+        let in_line = self.context.lines().wait(handle, call, self.count_max.max(1).into());
+        Ok(timeout_at(until, in_line).await.ok().transpose()?.is_some())
     }
 
     /// Waits until a filtered queue has seen the records that are stored now. Otherwise, a client
@@ -228,6 +224,7 @@ impl Search<'_> {
             max_wait_ms: left.as_millis() as u32,
             call_id: self.call_id,
             is_repeated: self.is_repeated,
+            count_max: self.count_max,
         };
         let found = forward(self.context.channel(node)?, request, self.call).await?.partition;
         Ok(found.and_then(|n| numbers.get(n as usize).copied()))
@@ -270,9 +267,10 @@ pub async fn serve(
     let partitions: Vec<_> = request.partitions.iter().map(partition).collect();
     let wait = Duration::from_millis(request.max_wait_ms.into()).min(ROUND);
     let call = call.waiting(wait);
-    let FindRecordsRequest { group_id, call_id, is_repeated, .. } = request;
+    let FindRecordsRequest { group_id, call_id, is_repeated, count_max, .. } = request;
     let queue = group_id.unwrap_or_default();
-    let search = Search { context, queue, call_id, is_repeated, partitions: &partitions, call };
+    let partitions = &partitions;
+    let search = Search { context, queue, call_id, is_repeated, count_max, partitions, call };
     let found = if wait.is_zero() {
         let FirstFound { partition, is_complete } = search.first().await;
         if partition.is_none() && !is_complete {

@@ -1,7 +1,6 @@
 //! Decides for each leased record whether the worker gets it. No I/O, and no clock.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use prost::Message as _;
 use quipu_protocol::proto::v1::Delivery;
@@ -53,7 +52,7 @@ pub(super) struct Contents {
 /// `accepted_bytes` is the worker's limit for a response. `withhold` returns the verdict of a
 /// record that is not due yet, has expired, or is rejected.
 pub(super) fn decide(
-    leased: Range<u64>,
+    leased: impl Iterator<Item = u64>,
     Contents { records, mut end, mut error }: Contents,
     accepted_bytes: usize,
     withhold: impl Fn(&Delivery) -> Option<Verdict>,

@@ -92,6 +92,7 @@ impl Calls {
             wait_ms: Some(wait.as_millis() as u32),
             call_id,
             repetition,
+            prefetch: !demand.waits,
             ..api::ReceiveRequest::default()
         };
         let end = Instant::now() + self.config.usable_lease();
@@ -111,13 +112,6 @@ impl Calls {
             // The unary call has the retries, and returns the error if it lasts.
             _ => Ok(self.client.call(request).await?.lost),
         }
-    }
-
-    /// Returns the number of attempts that the queue allows. 0 means no limit.
-    pub(super) async fn attempts_max(&self) -> Result<u32, Error> {
-        let group = self.config.group.clone();
-        let request = api::DescribeGroupRequest { group, page_token: String::new() };
-        Ok(self.client.call(request).await?.group.unwrap_or_default().max_attempts())
     }
 
     async fn stream(&self) -> Arc<WorkStream> {

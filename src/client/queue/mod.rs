@@ -51,9 +51,8 @@ pub struct WorkerConfig {
     /// 1,000. Default: 256.
     ///
     /// The worker leases only as many as it will process in about 0.2 s, and returns a record that
-    /// has waited for a second. If the process crashes, a failed attempt is counted for each
-    /// prefetched record. For that reason, the worker prefetches nothing from a queue that allows
-    /// three attempts or fewer.
+    /// has waited for a second. If the process crashes, each prefetched record uses an attempt,
+    /// but none becomes a dead letter.
     pub prefetch: usize,
     /// The time after which [`Worker::process`] cancels the work, and fails the attempt. A longer
     /// `lease` takes its place. With `None`, work that hangs keeps its record forever. Default: 30

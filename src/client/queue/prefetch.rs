@@ -5,9 +5,8 @@
 //! ahead twice as many records as it has done in the last [`WINDOW`]. A worker with jobs of 10 ms
 //! holds about 20 records, and a worker with jobs of a second holds none.
 //!
-//! Two further limits apply. A response must not spend its leases on a slow line. And because a
-//! crash costs each leased record an attempt, nothing is leased ahead until the queue is known to
-//! allow enough attempts.
+//! It also leases no more than will soon arrive, so that a response does not spend its leases on a
+//! slow line.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,12 +16,8 @@ use tokio::time::Instant;
 const WINDOW: Duration = Duration::from_millis(100);
 /// The time in which the records of a call should arrive.
 const TRANSFER_MAX: Duration = Duration::from_secs(1);
-/// A queue that allows this many attempts or fewer gets no prefetch.
-const FEW_ATTEMPTS: u32 = 3;
-/// Time after which a worker that could prefetch asks for the queue's attempts again.
-const ATTEMPTS_FRESH: Duration = Duration::from_secs(10);
 /// Maximum number of Receive calls at a time.
-const CALLS_MAX: usize = 200;
+const CALLS_MAX: usize = 8;
 /// The server's limit for the records of a call.
 pub(super) const RECORDS_MAX: usize = 1_000;
 
@@ -30,7 +25,7 @@ pub(super) const RECORDS_MAX: usize = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Demand {
     pub(super) records: usize,
-    /// True if the call waits for records. Only calls for idle tasks do.
+    /// True if the call waits. Only calls for idle tasks do, and the others prefetch.
     pub(super) waits: bool,
 }
 
@@ -46,9 +41,6 @@ pub(super) struct Prefetch {
     has_backlog: bool,
     /// The number of records that arrive in [`TRANSFER_MAX`], at the speed of the last full answer.
     transferable: usize,
-    has_spare_attempts: bool,
-    /// The time of the last question for the queue's attempts.
-    asked_at: Option<Instant>,
 }
 
 impl Prefetch {
@@ -64,28 +56,13 @@ impl Prefetch {
         }
     }
 
-    /// Returns true if the worker should now ask how many attempts the queue allows.
-    pub(super) fn asks_for_attempts(&mut self, now: Instant) -> bool {
-        if self.done.is_empty() || self.asked_at.is_some_and(|at| now < at + ATTEMPTS_FRESH) {
-            return false;
-        }
-        self.asked_at = Some(now);
-        true
-    }
-
-    /// Notes how many attempts the queue allows. 0 means no limit.
-    pub(super) fn on_attempts(&mut self, attempts_max: u32) {
-        self.has_spare_attempts = attempts_max == 0 || attempts_max > FEW_ATTEMPTS;
-    }
-
     /// Begins the next call, if one is needed. `idle` tasks wait for a record, and `held` records
     /// wait for a task.
     pub(super) fn next(&mut self, idle: usize, held: usize, now: Instant) -> Option<Demand> {
         self.done.retain(|started| *started + WINDOW > now);
-        let allowed = if self.has_spare_attempts { self.ahead_max } else { 0 };
-        let ahead = (2 * self.done.len()).min(allowed).min(self.transferable);
+        let ahead = (2 * self.done.len()).min(self.ahead_max).min(self.transferable);
         let missing = (idle + ahead).saturating_sub(held + self.requested).min(RECORDS_MAX);
-        // Each idle task gets a call, because a keyed queue delivers one record for each call.
+        // Idle tasks get several calls, because each one has the records of only one partition.
         let unserved = idle.saturating_sub(held).min(CALLS_MAX).saturating_sub(self.calls);
         let demand = if missing == 0 || self.calls == CALLS_MAX {
             return None;
@@ -116,11 +93,9 @@ impl Prefetch {
 mod tests {
     use super::*;
 
-    /// Returns the state of a worker whose queue allows this many attempts, on a fast line.
-    fn prefetch(ahead_max: usize, attempts_max: u32) -> Prefetch {
-        let mut prefetch = Prefetch { transferable: usize::MAX, ..Prefetch::new(ahead_max) };
-        prefetch.on_attempts(attempts_max);
-        prefetch
+    /// Returns the state of a worker on a fast line.
+    fn prefetch(ahead_max: usize) -> Prefetch {
+        Prefetch { transferable: usize::MAX, ..Prefetch::new(ahead_max) }
     }
 
     /// Returns the most records that wait in a worker with one task, while it drains a backlog.
@@ -144,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_worker_leases_ahead_only_what_it_will_soon_do() {
-        let held = |ahead_max, job| most_held(prefetch(ahead_max, 20), job, Duration::ZERO);
+        let held = |ahead_max, job| most_held(prefetch(ahead_max), job, Duration::ZERO);
         assert_eq!(held(256, Duration::from_micros(10)), 256);
         assert_eq!(held(256, Duration::from_millis(10)), 18);
         assert_eq!(held(256, WINDOW), 0);
@@ -152,20 +127,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_leased_ahead_unless_the_queue_has_attempts_to_spare() {
-        let held = |prefetch| most_held(prefetch, Duration::ZERO, Duration::ZERO);
-        assert_eq!(held(Prefetch::new(256)), 0);
-        assert_eq!([0, 1, 3, 4].map(|attempts| held(prefetch(256, attempts))), [256, 0, 0, 256]);
-    }
-
-    #[test]
     fn a_worker_on_a_slow_line_leases_ahead_only_what_will_soon_arrive() {
-        assert_eq!(most_held(prefetch(256, 20), Duration::ZERO, TRANSFER_MAX / 8), 8);
+        assert_eq!(most_held(prefetch(256), Duration::ZERO, TRANSFER_MAX / 8), 8);
     }
 
     #[test]
     fn an_empty_queue_gets_calls_only_for_idle_tasks() {
-        let mut prefetch = prefetch(256, 20);
+        let mut prefetch = prefetch(256);
         let now = Instant::now();
         prefetch.on_done(now);
         assert_eq!(prefetch.next(0, 0, now), None);

@@ -122,7 +122,6 @@ impl Shared {
     async fn run(self: Arc<Self>) {
         let mut settling = FuturesUnordered::new();
         let mut receiving = FuturesUnordered::new();
-        let mut asking = FuturesUnordered::new();
         let mut closed_too_long = pin!(self.close_calls().fuse());
         loop {
             let return_at = {
@@ -135,9 +134,6 @@ impl Shared {
                 }
                 if was_congested {
                     self.changed.notify_waiters();
-                }
-                if asking.is_empty() && state.prefetch.asks_for_attempts(now) {
-                    asking.push(self.ask_for_attempts());
                 }
                 while let Some(demand) = state.next_demand(now) {
                     receiving.push(self.receive(demand));
@@ -155,7 +151,6 @@ impl Shared {
                 biased;
                 Some(()) = settling.next() => {}
                 Some(()) = receiving.next() => {}
-                Some(()) = asking.next() => {}
                 () = &mut closed_too_long => receiving.clear(),
                 () = self.has_work.notified() => {}
                 Some(()) = OptionFuture::from(return_at.map(sleep_until)) => {}
@@ -180,14 +175,6 @@ impl Shared {
         self.state().outbox.on_answer(batch, &lost);
     }
 
-    async fn ask_for_attempts(&self) {
-        // After an error, the last answer applies until the next question. The worker's other calls
-        // report a lasting cause.
-        if let Ok(attempts_max) = self.calls.attempts_max().await {
-            self.state().prefetch.on_attempts(attempts_max);
-        }
-    }
-
     async fn receive(&self, demand: Demand) {
         let began = Instant::now();
         let received = self.calls.receive(demand).await;
@@ -198,6 +185,10 @@ impl Shared {
         let mut state = self.state();
         state.prefetch.on_answer(demand, received.as_ref().map_or(0, Vec::len), began.elapsed());
         match received {
+            // The record may have been leased alone, so no prefetched one must run before it.
+            Ok(mut jobs) if demand.waits && jobs.len() == 1 && jobs[0].attempt > 1 => {
+                state.held.push_front(hold(jobs.remove(0)));
+            }
             Ok(jobs) => state.held.extend(jobs.into_iter().map(hold)),
             Err(error) => state.error = Some(error),
         }

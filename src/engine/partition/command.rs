@@ -363,7 +363,11 @@ impl Command {
             {
                 Level::SECOND
             }
-            Self::LeaseRecords(LeaseRecords { skips_backoff: true, .. })
+            Self::LeaseRecords(
+                LeaseRecords { skips_backoff: true, .. }
+                | LeaseRecords { takes_any: true, .. }
+                | LeaseRecords { is_prefetch: true, .. },
+            )
             | Self::ResetOffsets(ResetOffsets { is_of_link: true, .. }) => Level::SECOND,
             Self::InitProducer(_)
             | Self::OffsetCommit(_)

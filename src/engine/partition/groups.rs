@@ -171,6 +171,17 @@ pub struct QueueCall {
     pub end: u64,
 }
 
+/// The answer to a [`QueueCall`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueueWait {
+    /// The queue has about this many records to deliver, and at least one.
+    Ready(u64),
+    /// The call must ask again after this time in milliseconds, or after a new entry.
+    For(u64),
+    /// Only a new entry can change the answer.
+    ForEntry,
+}
+
 /// The state from which the leader continues to look for the matching records of a filtered queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanStart {
@@ -285,6 +296,15 @@ impl Groups {
             }
             None if new.is_empty() => None,
             None => Some(0),
+        }
+    }
+
+    /// Estimates how many records a queue has for calls like this one, if it has any.
+    pub(super) fn ready_count(&self, call: &QueueCall, log: Range<u64>, leader: LeaderTime) -> u64 {
+        let new = self.cursor(&call.queue, log.start)..log.end.min(call.end);
+        match self.queues.get(&call.queue.group) {
+            Some(known) => known.ready_count(new, leader),
+            None => new.end.saturating_sub(new.start),
         }
     }
 

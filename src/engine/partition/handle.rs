@@ -14,7 +14,6 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use quipu_protocol::proto::internal::{
     ListOpenRequest, OpenRecord, TransactionPart, TransactionRef, TransactionalId,
@@ -29,7 +28,7 @@ use super::archive::Archive;
 use super::command::{Command, Compact, GroupId, Reply as CommandResult};
 use super::error::Rejection;
 use super::fetch::{CommittedLog, FetchError, Fetched};
-use super::groups::{Group, Position, QueueCall, QueueRef, ScanStart};
+use super::groups::{Group, Position, QueueCall, QueueRef, QueueWait, ScanStart};
 use super::mirror::{Mirror, MirrorStart, OriginPosition};
 use super::producers::{ProducerBatchId, ProducerSummary, SequenceCheck};
 use super::queue::{LeaderTime, QueueCounts};
@@ -634,16 +633,15 @@ impl Handle {
         self.read(role).await
     }
 
-    /// Returns zero if a queue has a record for a call of a worker. Otherwise, returns the time
-    /// after which the call must ask again, or `None` if only a new entry can change the answer.
+    /// Tells a call of a worker whether its queue has a record, or how long it has to wait.
     ///
     /// Cancel safe: stores at most the time of the queue.
     ///
     /// # Errors
     /// [`RequestError`].
-    pub async fn queue_wait(&self, call: QueueCall) -> Result<Option<Duration>, RequestError> {
+    pub async fn queue_wait(&self, call: QueueCall) -> Result<QueueWait, RequestError> {
         match self.request(Request::QueueWait(call), None).await? {
-            Response::QueueWait(wait_ms) => Ok(wait_ms.map(Duration::from_millis)),
+            Response::QueueWait(wait) => Ok(wait),
             other => Err(error_of(&other)),
         }
     }

@@ -72,7 +72,7 @@ pub use self::condition::{Condition, Conflict};
 pub use self::error::{CommandError, Rejection};
 pub use self::fetch::{CommittedLog, FetchError, Fetched};
 pub use self::groups::{
-    CommittedOffset, GROUPS_MAX, Group, Groups, Position, QueueCall, QueueRef, ScanStart,
+    CommittedOffset, GROUPS_MAX, Group, Groups, Position, QueueCall, QueueRef, QueueWait, ScanStart,
 };
 pub use self::handle::{
     AppendBudget, Appended, CurrentRole, Handle, MirrorFuture, PendingAppend, RequestError,
@@ -97,8 +97,8 @@ pub use self::producers::{
 pub use self::queue::by_group::TOTAL_OPEN_RECORDS_MAX;
 pub use self::queue::command::{
     AddRecords, Content, DeadLetter, DeliveryId, ERROR_BYTES_MAX, LeaseDead, LeaseRecords, Leased,
-    Return, SETTLED_MAX, SettleRecords, Settled, Settlement, TrimQueue, UPCOMING_MAX, Upcoming,
-    UpcomingRecord,
+    LeasedRecord, Return, SETTLED_MAX, SettleRecords, Settled, Settlement, TrimQueue, UPCOMING_MAX,
+    Upcoming, UpcomingRecord,
 };
 pub use self::queue::{
     EXPIRED, FAILURES_MAX, KEPT_BYTES_MAX, NOT_JSON, OPEN_RECORDS_MAX, QueueCounts, TOO_LONG,

@@ -33,7 +33,7 @@ use super::Condition;
 use super::archive::Archive;
 use super::command::{Command, FenceGeneration, GroupId, OffsetCommit, Reply};
 use super::error::Rejection;
-use super::groups::{QueueCall, QueueRef};
+use super::groups::{QueueCall, QueueRef, QueueWait};
 use super::mirror::{Mirror, MirrorStart, OriginPosition, copy_of, level_of, standby_copy_of};
 use super::producers::{AppendDecision, AppendResult, ProducerBatchId, UncommittedBatches};
 use super::queue::LeaderTime;
@@ -200,8 +200,7 @@ pub enum Response {
         /// High watermark, exclusive.
         high_watermark: u64,
     },
-    /// The time in milliseconds, or `None` if only new records can end the wait.
-    QueueWait(Option<u64>),
+    QueueWait(QueueWait),
     /// The position of a mirror. `None` if the partition copies no log yet.
     OriginPosition(Option<OriginPosition>),
     /// The entries of the origin are stored.
@@ -405,8 +404,8 @@ impl Replica {
         Some(skips::next(tip.skips(), applied_end)?.start.max(applied_end))
     }
 
-    /// Returns the response to a lease that would change nothing, uncommitted entries included. A
-    /// new record wakes all waiting workers, and those that come too late must not write to the
+    /// Returns the response to a lease that would change nothing, uncommitted entries included.
+    /// Several workers can find the same record, and those that come too late must not write to the
     /// log.
     fn empty_lease(&mut self, lease: &LeaseRecords, group: &Group, now: Clock) -> Option<Leased> {
         let state = leading(&mut self.leader_state, group)?.uncommitted.tip();
@@ -441,17 +440,23 @@ impl Replica {
         Some(empty)
     }
 
-    /// Returns the time until a queue has a record for a call. Commands count before they are
-    /// committed. Otherwise all workers would ask for a record again and again until one of them
-    /// has it. Each commit wakes them.
-    fn queue_wait_ms(&mut self, call: &QueueCall, group: &Group, now: Clock) -> Option<u64> {
+    /// Decides whether a call has to wait for a record. Commands count before they are committed.
+    /// Otherwise, workers would ask for a record again and again until one of them has it.
+    fn queue_wait(&mut self, call: &QueueCall, group: &mut Group, now: Clock) -> QueueWait {
+        let tick_ms = self.tick(call.queue.group, group, now);
         let log_end = self.readable_end(group, group.committed()).unwrap_or(0);
         let time = leader_time(group, now);
         let state = match leading(&mut self.leader_state, group) {
             Some(leader_state) => leader_state.uncommitted.tip(),
             None => &self.state,
         };
-        state.groups().queue_wait_ms(call, state.log_start()..log_end, time)
+        let log = state.log_start()..log_end;
+        let wait_ms = state.groups().queue_wait_ms(call, log.clone(), time);
+        match wait_ms.into_iter().chain(tick_ms).min() {
+            Some(0) => QueueWait::Ready(state.groups().ready_count(call, log, time).max(1)),
+            Some(wait_ms) => QueueWait::For(wait_ms),
+            None => QueueWait::ForEntry,
+        }
     }
 
     /// Stores the time of a queue in the log if a tick is due. Otherwise, returns the time until
@@ -846,9 +851,7 @@ impl StateMachine for Replica {
             Request::Skip(due) => self.skip(request_id, due, group, now),
             Request::ReadIndex => self.read_index(request_id, group),
             Request::QueueWait(call) => {
-                let tick_ms = self.tick(call.queue.group, group, now);
-                let wait_ms = self.queue_wait_ms(&call, group, now);
-                Some(Response::QueueWait(wait_ms.into_iter().chain(tick_ms).min()))
+                Some(Response::QueueWait(self.queue_wait(&call, group, now)))
             }
         };
         let response = match response {

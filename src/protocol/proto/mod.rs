@@ -68,6 +68,24 @@ pub mod internal {
     }
 }
 
+impl internal::Leased {
+    /// Returns the leased records by offset, whichever level their command had.
+    pub fn to_records(&self) -> Vec<internal::LeasedRecord> {
+        if !self.records.is_empty() {
+            return self.records.clone();
+        }
+        let Self { offset, count, delivery, failures, is_on_time, is_redelivered, .. } = *self;
+        let record = |offset| internal::LeasedRecord {
+            offset,
+            delivery,
+            failures,
+            is_on_time,
+            is_redelivered,
+        };
+        (offset..offset + u64::from(count)).map(record).collect()
+    }
+}
+
 impl internal::QueueTotals {
     /// Adds the numbers of other partitions.
     pub fn add(&mut self, other: &Self) {

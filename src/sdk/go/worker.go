@@ -34,8 +34,8 @@ type WorkerConfig struct {
 	Concurrency int
 	// Prefetch is the maximum number of jobs that the worker leases in advance, at most 1,000. It
 	// leases only as many as it will start in about 0.2 seconds, and returns a job that has waited
-	// for a second. If the process crashes, each of them counts a failed attempt. 0 means 256.
-	// [NoPrefetch] leases only the jobs that can start immediately.
+	// for a second. If the process crashes, each of them uses an attempt, but none becomes a dead
+	// letter. 0 means 256. [NoPrefetch] leases only the jobs that can start immediately.
 	Prefetch int
 	// Lease is the time after which the jobs of a crashed worker are redelivered. The worker
 	// extends the lease while the handler runs. 0 means 30 seconds, or ProcessingTimeout if that is
@@ -232,7 +232,12 @@ func (w *worker) requestJobs(now time.Time) {
 			jobs, err := w.receive(d)
 			w.events <- func() {
 				w.prefetch.onAnswer(d, len(jobs), time.Since(now))
-				w.held = append(w.held, jobs...)
+				if d.wait > 0 && len(jobs) == 1 && jobs[0].Attempt > 1 {
+					// The job may have been leased alone, so no prefetched one must run before it.
+					w.held = append(jobs, w.held...)
+				} else {
+					w.held = append(w.held, jobs...)
+				}
 				if err != nil && w.ctx.Err() == nil {
 					w.err = err
 					w.stop()

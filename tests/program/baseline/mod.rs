@@ -22,6 +22,7 @@ mod content;
 mod earlier;
 mod names;
 mod pair;
+mod queues;
 
 use std::fs;
 use std::path::Path;

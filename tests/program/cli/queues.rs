@@ -120,13 +120,15 @@ async fn a_hung_command_is_killed_with_its_children_and_its_record_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crash_costs_only_the_running_record_one_of_few_attempts() {
+async fn a_crash_turns_no_prefetched_record_into_a_dead_letter() {
     let (nodes, client) = start(1, 1).await;
-    nodes.run(&["queue", "alter", QUEUE, "--max-attempts", "3"]);
+    nodes.run(&["queue", "alter", QUEUE, "--max-attempts", "1"]);
     send(&client, 0..50).await;
     let crash = "test $QUIPU_OFFSET != 19 || kill -KILL $PPID";
     nodes.try_run(&["consume", "--queue", QUEUE, "--exec", crash]);
-    assert_eq!(open(&client).await.0, 30, "the later records were never leased");
+    let printed = nodes.run(&["consume", "--queue", QUEUE, "--until-end", "--ack"]);
+    let missing = (20..50).find(|number| !printed.lines().any(|line| line == number.to_string()));
+    assert_eq!(missing, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

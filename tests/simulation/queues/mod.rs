@@ -5,6 +5,7 @@ mod expiry;
 mod keyed;
 mod options;
 mod removal;
+mod shared;
 mod streams;
 
 use std::cell::Cell;
@@ -89,8 +90,7 @@ async fn requests_that_do_not_fit_a_queue_change_nothing() {
     let nack =
         NackRequest { receipts: receipts.clone(), retry_after_ms: Some(0), ..Default::default() };
     assert_eq!(client.call(nack).await.unwrap().lost, [""; 0]);
-    let again = receive(&client, 2, 60_000).await;
-    assert_eq!((again.len(), again[0].attempt), (1, 2), "a failed record comes alone");
+    assert_eq!(receive(&client, 1, 60_000).await[0].attempt, 2);
     let late = client.call(AckRequest { receipts: receipts.clone() }).await.unwrap().lost;
     assert_eq!(late.len(), 1, "the other one was not delivered again");
 

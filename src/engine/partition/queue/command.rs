@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
-pub use quipu_protocol::proto::internal::{Leased, Settled};
+pub use quipu_protocol::proto::internal::{Leased, LeasedRecord, Settled};
 
 use crate::partition::command::GroupId;
 
@@ -13,9 +13,7 @@ pub const UPCOMING_MAX: usize = 1_000;
 /// Maximum length of the error in a [`SettleRecords`], in bytes.
 pub const ERROR_BYTES_MAX: usize = 200;
 
-/// Leases records of a queue to a worker: either new ones, or one that was delivered before.
-///
-/// A record that makes its worker fail is delivered alone, so that it does not take others with it.
+/// Leases records of a queue to a worker: either new ones, or open ones that are due.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LeaseRecords {
     #[prost(message, required, tag = "1")]
@@ -65,6 +63,13 @@ pub struct LeaseRecords {
     /// True if a record is due as soon as its lease ends, however often it has failed.
     #[prost(bool, tag = "16")]
     pub skips_backoff: bool,
+    /// True if the lease may have any set of offsets. Set from level 4 on, where the other rules of
+    /// [`super::lease`] begin, too.
+    #[prost(bool, tag = "17")]
+    pub takes_any: bool,
+    /// True if the worker does not start the records at once. From level 4.
+    #[prost(bool, tag = "18")]
+    pub is_prefetch: bool,
 }
 
 /// Drops the oldest records that wait for a worker, until at most `length_max` are left.

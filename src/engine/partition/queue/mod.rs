@@ -24,8 +24,8 @@
 //! queue delivers its open records in the order in which they have become due, and gets further
 //! records as soon as no untried record is ready.
 //!
-//! A queue with [`LeaseRecords::returns_first`] gives up this fairness for the order of its
-//! records: a record that a worker returns without a delay is the next one again.
+//! A queue with [`command::LeaseRecords::returns_first`] gives up this fairness for the order of
+//! its records: a record that a worker returns without a delay is the next one again.
 //!
 //! # Time
 //! Two workers must not have a record at the same time, whatever the clocks of the nodes show. So
@@ -39,10 +39,6 @@
 //! with a command that changes nothing else: a *tick*.
 //!
 //! # Invariants
-//! * A retried call receives the same records, so that they do not wait for an unused lease. From
-//!   then on, only the worker can end the lease early, because it may be processing them.
-//! * A delayed command does not affect records that a later retry of its call has leased, so a node
-//!   that hung cannot take them away from the worker.
 //! * The counts include records that have become due since the last command. Otherwise, nothing
 //!   would trigger the start of the first worker.
 //! * `retention=consumed` deletes an unfinished record from the log only if the queue keeps its
@@ -55,6 +51,7 @@
 mod breaker;
 pub(super) mod by_group;
 pub(super) mod command;
+mod lease;
 mod open_records;
 mod settle;
 pub(super) mod undo;
@@ -70,9 +67,7 @@ use quipu_protocol::skips;
 
 use self::breaker::Breaker;
 use self::by_group::QueueSize;
-use self::command::{
-    Content, LeaseRecords, Leased, TrimQueue, UPCOMING_MAX, Upcoming, UpcomingRecord,
-};
+use self::command::{Content, Leased, TrimQueue, UPCOMING_MAX, Upcoming, UpcomingRecord};
 use self::open_records::{Block, OpenRecord, OpenRecords, RecordState};
 
 /// Maximum number of open records of a queue. At the limit, the queue delivers no new records.
@@ -86,8 +81,6 @@ pub const KEPT_BYTES_MAX: u64 = 2 << 20;
 /// Number of open records that a command can change because time has passed or the log was deleted.
 /// The next command changes the others.
 const LATE_CHANGES_MAX: usize = 1_000;
-/// Error of a delivery whose lease ended.
-const NO_ANSWER: &str = "the worker did not answer";
 /// Errors of the records that a queue with a route for dead letters has dropped: after their time
 /// to live, and above the maximum length. RabbitMQ has the same words.
 pub const EXPIRED: &str = "expired";
@@ -590,68 +583,6 @@ impl Queue {
         listed.take(request.count_max as usize).collect()
     }
 
-    /// Returns the first record that is due for another delivery. Leases that have ended are
-    /// failures, which can make records dead letters.
-    fn first_due(&mut self, command: &LeaseRecords, context: QueueContext) -> Option<u64> {
-        for _ in 0..LATE_CHANGES_MAX {
-            let (due_ms, offset) = self.open.first_due()?;
-            if due_ms > self.state.now_ms {
-                return None;
-            }
-            if !self.open.get(offset)?.is_leased() {
-                return Some(offset);
-            }
-            // The order of the offsets counts with `returns_first`, and not that of the lease ends.
-            let ended = if command.returns_first { self.ended_leases() } else { vec![offset] };
-            for offset in ended {
-                self.time_out(offset, command, context);
-            }
-        }
-        None
-    }
-
-    /// Returns the lowest offsets whose leases have ended, apart from dead letters.
-    fn ended_leases(&self) -> Vec<u64> {
-        let leased = self.by_call.iter().map(|(_, offset)| *offset);
-        let first = leased.clone().min().unwrap_or(0);
-        let last = leased.max().unwrap_or(0);
-        let mut ended = Vec::new();
-        for (offset, record) in self.open.range(first, |_| true) {
-            if offset > last || ended.len() == LATE_CHANGES_MAX {
-                break;
-            }
-            if record.state() == RecordState::Leased && record.due_ms <= self.state.now_ms {
-                ended.push(offset);
-            }
-        }
-        ended
-    }
-
-    /// Counts a lease that has ended without an answer of the worker as a failure.
-    fn time_out(&mut self, offset: u64, command: &LeaseRecords, context: QueueContext) {
-        let has_space = self.size().text_bytes < context.limit.text_bytes;
-        let Some(mut record) = self.take(offset) else { return };
-        if self.is_deleted(offset, &record) {
-            // The record cannot be delivered again, so it stays removed.
-            return;
-        }
-        let skips_backoff = record.is_shortened || command.skips_backoff;
-        record.end_lease();
-        record.note_error(if has_space { NO_ANSWER } else { "" }, context.log_time_ms);
-        if self.is_attempt(offset, &record) {
-            record.fail(command.failures_max);
-        }
-        if command.returns_first {
-            record.due_ms = 0;
-        } else if record.failures > 1 && !skips_backoff && !record.is_dead {
-            // The first failure has no delay, so that another worker takes over from a crashed
-            // worker at once. Later failures have one: if no worker answers, the record must
-            // not become a dead letter within minutes.
-            record.due_ms += retry_delay_ms(offset, record.failures - 1);
-        }
-        self.put(offset, record);
-    }
-
     /// Tells the circuit breaker that a worker has failed. Returns true if that counts as an
     /// attempt of the record.
     fn is_attempt(&mut self, offset: u64, record: &OpenRecord) -> bool {
@@ -689,58 +620,6 @@ impl Queue {
     /// Returns true if retention has deleted a record while a worker had it.
     fn is_deleted(&self, offset: u64, record: &OpenRecord) -> bool {
         offset < self.state.log_start && record.content.is_none()
-    }
-
-    /// Returns the offsets to lease together with the due record at `first`, at most `count_max`.
-    ///
-    /// A record that has failed is delivered alone, so that it cannot make other records fail. So
-    /// is a record with a key.
-    fn due_together(&self, first: u64, count_max: u32) -> Range<u64> {
-        let now_ms = self.state.now_ms;
-        let mut together = first..first + 1;
-        let mut open = self.open.range(first, |_| true).take(count_max as usize);
-        let Some((_, record)) = open.next() else { return together };
-        if !may_share_lease(&record, now_ms) {
-            return together;
-        }
-        for (offset, other) in open {
-            if offset != together.end || !may_share_lease(&other, now_ms) {
-                break;
-            }
-            // `Leased` has only one value of these fields for all of its records.
-            if other.delivery != record.delivery || other.is_on_time != record.is_on_time {
-                break;
-            }
-            together.end += 1;
-        }
-        together
-    }
-
-    /// Returns the first consecutive offsets among the open records that a call has leased.
-    fn leased_by(&self, call: u64) -> Range<u64> {
-        let mut of_call = self.by_call.range((call, 0)..=(call, u64::MAX));
-        let Some(&(_, first)) = of_call.next() else { return 0..0 };
-        let mut leased = first..first + 1;
-        for &(_, offset) in of_call {
-            if offset != leased.end {
-                break;
-            }
-            leased.end += 1;
-        }
-        leased
-    }
-
-    /// Ends the leases of a call from an offset on, so that other calls can get these records. A
-    /// repetition of the call gets only the consecutive records before the offset.
-    fn return_after(&mut self, call: u64, offset: u64) {
-        let now_ms = self.state.now_ms;
-        let rest = self.by_call.range((call, offset)..=(call, u64::MAX));
-        for offset in rest.map(|(_, offset)| *offset).collect::<Vec<_>>() {
-            self.change(offset, |record| {
-                record.end_lease();
-                record.due_ms = now_ms;
-            });
-        }
     }
 
     /// Adds the next records to the open ones. Returns the offset after them.
@@ -845,95 +724,6 @@ impl Queue {
         Leased { cursor, count, ..Leased::default() }
     }
 
-    /// Leases records. `new` are those between the cursor and the log end.
-    pub(super) fn lease(
-        &mut self,
-        command: &LeaseRecords,
-        mut new: Range<u64>,
-        leader: LeaderTime,
-        context: QueueContext,
-    ) -> Leased {
-        if let Some(upcoming) = &command.upcoming {
-            new.start = self.add(upcoming, &new, context);
-        }
-        self.end_delays(leader.wall_ms);
-        self.state.breaker = Breaker::after(self.state.breaker.take(), command);
-        let mut leased = self.leased_by(command.call);
-        let is_repeated = !leased.is_empty();
-        let last = match self.open.get(leased.start) {
-            Some(record) if is_repeated => Some(record.repetition),
-            _ => None,
-        };
-        let Some(repetition) = repetition_after(last, command.repetition) else {
-            // A later repetition of the call has got the records already.
-            return Leased { cursor: new.start, is_late: true, ..Leased::default() };
-        };
-        let now_ms = self.state.now_ms;
-        let may_deliver =
-            self.state.breaker.as_ref().is_none_or(|breaker| breaker.wait_ms(now_ms) == 0);
-        if is_repeated {
-            self.return_after(command.call, leased.end);
-        } else if may_deliver {
-            leased = self.choose(command, &mut new, context);
-        }
-        if !leased.is_empty() {
-            self.tell_breaker(|breaker| breaker.on_lease(now_ms));
-        }
-        let due_ms = self.state.now_ms.saturating_add(command.lease_ms);
-        let mut is_redelivered = false;
-        for offset in leased.clone() {
-            self.change(offset, |record| {
-                record.call = command.call;
-                record.repetition = repetition;
-                record.due_ms = if is_repeated { record.due_ms.max(due_ms) } else { due_ms };
-                record.delivery = record.delivery.saturating_add(u32::from(!is_repeated));
-                is_redelivered |= record.is_redelivered();
-            });
-        }
-        let first = match self.open.get(leased.start) {
-            Some(record) if !leased.is_empty() => Some(record),
-            _ => None,
-        };
-        Leased {
-            epoch: self.state.epoch,
-            offset: leased.start,
-            count: (leased.end - leased.start) as u32,
-            delivery: first.map_or(0, |record| record.delivery),
-            failures: first.map_or(0, |record| record.failures),
-            is_on_time: first.is_some_and(|record| record.is_on_time),
-            is_redelivered,
-            repetition: first.map_or(0, |record| record.repetition),
-            cursor: new.start,
-            has_more: may_deliver && new.start < new.end,
-            has_untried: self.untried > 0,
-            ..Leased::default()
-        }
-    }
-
-    /// Chooses records to lease: either new ones, which it removes from `new`, or some that were
-    /// delivered before.
-    fn choose(
-        &mut self,
-        command: &LeaseRecords,
-        new: &mut Range<u64>,
-        context: QueueContext,
-    ) -> Range<u64> {
-        let free = context.limit.records.saturating_sub(self.open.len()) as u64;
-        let count_max = if self.is_breaker_open() { 1 } else { command.count_max };
-        let new_max = if command.is_keyed { 0 } else { count_max.into() };
-        let count = new.end.min(context.next_skip).saturating_sub(new.start).min(new_max).min(free);
-        // New records and open records take turns, so that neither kind waits without a limit.
-        let may_retry = count == 0 || !self.state.has_retried || command.returns_first;
-        let retry = if may_retry { self.first_due(command, context) } else { None };
-        self.state.has_retried = retry.is_some();
-        if let Some(first) = retry {
-            return self.due_together(first, count_max);
-        }
-        let first = new.start;
-        new.start += count;
-        first..new.start
-    }
-
     /// Returns true if a filtered queue needs no further records now. So a queue without workers
     /// does not fill the state of its partition.
     pub(super) fn has_enough(&self, limit: QueueSize) -> bool {
@@ -948,7 +738,22 @@ impl Queue {
 
     /// Returns true if a call has leased records that are not finished.
     pub(super) fn has_leased(&self, call: u64) -> bool {
-        !self.leased_by(call).is_empty()
+        self.leased_by(call).next().is_some()
+    }
+
+    /// Returns the offsets of the open records that a call has leased.
+    fn leased_by(&self, call: u64) -> impl Iterator<Item = u64> {
+        self.by_call.range((call, 0)..=(call, u64::MAX)).map(|(_, offset)| *offset)
+    }
+
+    /// Estimates how many records workers can lease now, if they can lease any. `new` are the
+    /// records between the cursor and the log end.
+    pub(super) fn ready_count(&self, new: Range<u64>, leader: LeaderTime) -> u64 {
+        if self.is_breaker_open() {
+            return 1;
+        }
+        let open = self.untried.max(self.open.due_count_min(self.time_at(leader)));
+        open + new.end.saturating_sub(new.start)
     }
 
     /// Returns the time until there is a record to deliver, unless new ones arrive earlier. Returns
@@ -1009,27 +814,6 @@ fn is_selected(record: &OpenRecord, request: &ListOpenRequest, now_ms: u64) -> b
         return false;
     }
     request.failed_until_ms.is_none_or(|until_ms| record.failed_ms <= until_ms)
-}
-
-/// Returns true if a record is due, and may be leased together with its neighbors.
-fn may_share_lease(record: &OpenRecord, now_ms: u64) -> bool {
-    let is_waiting = matches!(record.state(), RecordState::Undelivered | RecordState::Retrying);
-    if !is_waiting || record.due_ms > now_ms {
-        return false;
-    }
-    record.failures == 0 && record.key.is_none()
-}
-
-/// Returns the next [`OpenRecord::repetition`]: the number of the worker's call in the upper half,
-/// and the number of commands of this call in the lower one. Returns `None` if the last command was
-/// for a later call.
-fn repetition_after(last: Option<u32>, call: u32) -> Option<u32> {
-    let first = call.min(u16::MAX.into()) << 16;
-    match last {
-        None => Some(first),
-        Some(last) if last >> 16 > first >> 16 => None,
-        Some(last) => Some(first.max(last.saturating_add(1))),
-    }
 }
 
 /// Returns the delay after a number of failures. It is up to 20 % shorter, depending on the record,

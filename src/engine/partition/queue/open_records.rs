@@ -39,6 +39,8 @@ const KEPT: u64 = 4;
 const BEHIND: u64 = 8;
 const SHORTENED: u64 = 16;
 const UNSEEN: u64 = 32;
+const SPARED: u64 = 64;
+const SUSPECT: u64 = 128;
 
 /// The state of an open record, as of the last command. A lease or a delay whose time is over
 /// counts until a command notices that.
@@ -94,8 +96,12 @@ pub(super) struct OpenRecord {
     pub(super) is_shortened: bool,
     /// True if nodes have returned all earlier deliveries before a worker saw the record.
     pub(super) is_unseen: bool,
+    /// True if the expiry of its lease cannot make the record a dead letter. From level 4.
+    pub(super) is_spared: bool,
+    /// True if no worker has reported a failure since a lease has expired. From level 4.
+    pub(super) is_suspect: bool,
     /// Orders the commands that have leased it for the same call: see `repetition_after` in
-    /// [`super`].
+    /// [`super::lease`].
     pub(super) repetition: u32,
     /// See [`crate::partition::Settlement::Keep`].
     pub(super) content: Option<Box<Content>>,
@@ -151,6 +157,8 @@ impl OpenRecord {
             (self.is_behind, BEHIND),
             (self.is_shortened, SHORTENED),
             (self.is_unseen, UNSEEN),
+            (self.is_spared, SPARED),
+            (self.is_suspect, SUSPECT),
         ];
         [
             self.deliver_at_ms.cast_unsigned(),
@@ -198,6 +206,8 @@ impl OpenRecord {
             is_on_time: flags & ON_TIME != 0,
             is_shortened: flags & SHORTENED != 0,
             is_unseen: flags & UNSEEN != 0,
+            is_spared: flags & SPARED != 0,
+            is_suspect: flags & SUSPECT != 0,
             repetition: repetition.try_into().ok()?,
             content,
         };
@@ -226,6 +236,7 @@ impl OpenRecord {
         self.repetition = 0;
         self.is_shortened = false;
         self.is_unseen = false;
+        self.is_spared = false;
     }
 
     /// Returns true if a worker may have seen the record before its last delivery.
@@ -242,11 +253,14 @@ impl OpenRecord {
 
     /// Counts a failure. The last one makes the record a dead letter.
     pub(super) fn fail(&mut self, failures_max: u32) {
-        let failures_max = if failures_max == 0 { FAILURES_MAX } else { failures_max };
+        self.is_dead |= self.is_last_attempt(failures_max);
         self.failures = self.failures.saturating_add(1);
-        if self.failures >= failures_max {
-            self.is_dead = true;
-        }
+    }
+
+    /// Returns true if the next failure makes the record a dead letter.
+    pub(super) fn is_last_attempt(&self, failures_max: u32) -> bool {
+        let failures_max = if failures_max == 0 { FAILURES_MAX } else { failures_max };
+        self.failures.saturating_add(1) >= failures_max
     }
 
     /// Stores the reason of a failure, before [`Self::fail`] counts the failure.
@@ -434,6 +448,34 @@ impl OpenRecords {
     /// Returns the time and the offset of the next record with a delivery time.
     pub(super) fn first_delayed(&self) -> Option<(i64, u64)> {
         self.delayed.first().copied()
+    }
+
+    /// Returns the offsets of up to `count_max` records that are due at this time, in the order in
+    /// which they have become due. Expired leases count, too.
+    pub(super) fn due_offsets(&mut self, now_ms: u64, count_max: usize) -> Vec<u64> {
+        let firsts = self.due.range(..=(now_ms, u64::MAX)).take(count_max);
+        let mut earliest = BTreeSet::new();
+        for first @ (_, offset) in firsts.copied().collect::<Vec<_>>() {
+            if earliest.len() == count_max && earliest.last() < Some(&first) {
+                // The further blocks have only later records.
+                break;
+            }
+            let key = self.block_at(offset).expect("a due record is open");
+            for due in self.unpack(key).iter().filter_map(|entry| Next::of(entry).due) {
+                if due.0 <= now_ms {
+                    earliest.insert(due);
+                }
+                if earliest.len() > count_max {
+                    earliest.pop_last();
+                }
+            }
+        }
+        earliest.into_iter().map(|(_, offset)| offset).collect()
+    }
+
+    /// Returns a lower bound for the number of records that are due at this time. Unpacks no block.
+    pub(super) fn due_count_min(&self, now_ms: u64) -> u64 {
+        self.due.range(..=(now_ms, u64::MAX)).take(DUE_BLOCKS_MAX).count() as u64
     }
 
     /// Returns the records of the first blocks that have one which can be delivered at this time.
@@ -635,6 +677,8 @@ mod tests {
                     is_on_time,
                     is_shortened,
                     is_unseen: due_ms % 2 == 0,
+                    is_spared: due_ms % 3 == 0,
+                    is_suspect: due_ms % 4 == 1,
                     repetition: delivery,
                     content: is_kept.then(content),
                 }
@@ -680,6 +724,10 @@ mod tests {
                     .fold(Next::default(), Next::or);
                 prop_assert_eq!((open.first_due(), open.first_delayed()), (next.due, next.delayed));
                 prop_assert_eq!(open.len(), model.len());
+                let entries = model.iter().map(|(offset, record)| (*offset, record.clone()));
+                let due = BTreeSet::from_iter(entries.filter_map(|entry| Next::of(&entry).due));
+                let due = due.range(..(5, 0)).take(6).map(|(_, offset)| *offset);
+                prop_assert_eq!(open.due_offsets(4, 6), Vec::from_iter(due));
                 let rest = model.range(100..).map(|(offset, record)| (*offset, record.clone()));
                 prop_assert!(open.range(100, |_| true).eq(rest));
             }

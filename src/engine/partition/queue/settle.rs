@@ -137,6 +137,7 @@ impl Queue {
                 let is_unseen = returned.is_unseen && !record.is_redelivered();
                 record.end_lease();
                 record.is_unseen = is_unseen;
+                record.is_suspect &= !returned.has_failed;
                 let was_dead = record.is_dead;
                 record.is_dead |= returned.is_rejected;
                 if returned.has_failed || returned.has_reason {
@@ -166,6 +167,7 @@ impl Queue {
                 // Outcomes of the last delivery do not count any more.
                 record.delivery = record.delivery.saturating_add(1);
                 record.is_dead = false;
+                record.is_suspect = false;
                 record.failures = 0;
                 record.due_ms = now_ms;
             }

@@ -11,8 +11,8 @@ use super::*;
 use crate::partition::queue::LeaderTime;
 use crate::partition::{
     Content, DeliveryId, FAILURES_MAX, KEPT_BYTES_MAX, LeaseDead, LeaseRecords, Leased,
-    OPEN_RECORDS_MAX, QueueCall, QueueRef, ResetOffsets, Return, SettleRecords, Settled,
-    Settlement, TOTAL_OPEN_RECORDS_MAX, Upcoming, UpcomingRecord,
+    LeasedRecord, OPEN_RECORDS_MAX, QueueCall, QueueRef, ResetOffsets, Return, SettleRecords,
+    Settled, Settlement, TOTAL_OPEN_RECORDS_MAX, Upcoming, UpcomingRecord,
 };
 use crate::storage::PAYLOAD_BYTES_MAX;
 
@@ -20,6 +20,7 @@ mod breaker;
 mod dead_letters;
 mod filtered;
 mod length;
+mod shared;
 
 const FAILED: Settlement = Settlement::Return(Return {
     has_failed: true,
@@ -68,6 +69,8 @@ struct Cluster {
     cursor: u64,
     breaker_failures: u32,
     returns_first: bool,
+    /// False for the commands before level 4.
+    takes_any: bool,
     calls: Cell<u64>,
     /// A request whose response was lost.
     lost: Option<LeaseRecords>,
@@ -87,6 +90,12 @@ fn deliver_at_ms(offset: u64) -> i64 {
     if offset % 5 == 3 { 2_000 * offset.cast_signed() } else { 0 }
 }
 
+fn ids_of(leased: &Leased) -> Vec<DeliveryId> {
+    let epoch = leased.epoch;
+    let id = |LeasedRecord { offset, delivery, .. }| DeliveryId { epoch, offset, delivery };
+    leased.to_records().into_iter().map(id).collect()
+}
+
 impl Cluster {
     fn new(records: u32) -> Self {
         let mut cluster = Self {
@@ -102,6 +111,7 @@ impl Cluster {
             cursor: 0,
             breaker_failures: 0,
             returns_first: false,
+            takes_any: true,
             calls: Cell::new(0),
             lost: None,
             late: None,
@@ -137,6 +147,8 @@ impl Cluster {
             breaker_failures: self.breaker_failures,
             returns_first: self.returns_first,
             skips_backoff: false,
+            takes_any: self.takes_any,
+            is_prefetch: false,
         }
     }
 
@@ -146,9 +158,7 @@ impl Cluster {
         let Ok(Reply::Leased(leased)) = self.apply(&Command::LeaseRecords(lease.clone())) else {
             panic!("no records were leased")
         };
-        let Leased { epoch, offset, count, delivery, .. } = leased;
-        let id = |offset| DeliveryId { epoch, offset, delivery };
-        self.unheard.extend((offset..offset + u64::from(count)).map(id));
+        self.unheard.extend(ids_of(&leased));
         self.lost = Some(lease);
     }
 
@@ -162,11 +172,9 @@ impl Cluster {
         let Ok(Reply::Leased(leased)) = self.apply(&Command::LeaseRecords(late)) else {
             panic!("the late request was rejected")
         };
-        let Leased { epoch, offset, count, delivery, repetition, .. } = leased;
-        let id = |offset| DeliveryId { epoch, offset, delivery };
-        let ids: Vec<_> = (offset..offset + u64::from(count)).map(id).collect();
+        let ids = ids_of(&leased);
         self.unheard.extend(&ids);
-        let repetition = Some(repetition);
+        let repetition = Some(leased.repetition);
         let returned = Return { delay_ms: Some(0), repetition, ..Return::default() };
         let settle = SettleRecords {
             group: group("q"),
@@ -221,9 +229,8 @@ impl Cluster {
         let Ok(Reply::Leased(leased)) = self.apply(&Command::LeaseRecords(lease)) else {
             panic!("no records were leased")
         };
-        let Leased { epoch, offset, count, delivery, cursor, .. } = leased;
-        self.cursor = cursor;
-        for offset in offset..offset + u64::from(count) {
+        self.cursor = leased.cursor;
+        for id @ DeliveryId { epoch, offset, .. } in ids_of(&leased) {
             if self.is_keyed {
                 self.check_order(offset);
             }
@@ -233,7 +240,6 @@ impl Cluster {
             let mut others = self.jobs.iter().filter(|job| job.id.offset == offset);
             let owner = others.find(|job| job.end_ms > self.now_ms && job.id.epoch == epoch);
             assert!(owner.is_none(), "at {}, {offset} belongs to {owner:?}", self.now_ms);
-            let id = DeliveryId { epoch, offset, delivery };
             self.jobs.push(Job { id, end_ms: self.now_ms + lease_ms, is_shortened: false });
             if is_deleted {
                 // The node cannot read it for the worker.
@@ -360,13 +366,26 @@ impl Cluster {
 enum Step {
     Produce,
     Pass(u64),
-    Receive { count_max: u32, lease_ms: u64 },
-    Settle { job: usize, settlement: Settlement },
-    LoseResponse { count_max: u32, lease_ms: u64 },
+    Receive {
+        count_max: u32,
+        lease_ms: u64,
+    },
+    Settle {
+        job: usize,
+        settlement: Settlement,
+    },
+    LoseResponse {
+        count_max: u32,
+        lease_ms: u64,
+    },
     SendLate,
-    ChangeLeader { clock_ms: u64 },
+    ChangeLeader {
+        clock_ms: u64,
+    },
     DeleteLog(u64),
     Reset,
+    /// The upgrade from 0.1 is finalized.
+    Upgrade,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -391,12 +410,13 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..20u64).prop_map(Step::DeleteLog),
         1 => (0..90_000u64).prop_map(|clock_ms| Step::ChangeLeader { clock_ms }),
         1 => Just(Step::Reset),
+        1 => Just(Step::Upgrade),
     ]
 }
 
 /// Executes random steps and then processes all records.
 fn run(is_keyed: bool, steps: Vec<Step>) {
-    let mut cluster = Cluster { is_keyed, ..Cluster::new(5) };
+    let mut cluster = Cluster { is_keyed, takes_any: false, ..Cluster::new(5) };
     for step in steps {
         match step {
             Step::Produce => cluster.produce(2),
@@ -417,6 +437,7 @@ fn run(is_keyed: bool, steps: Vec<Step>) {
             Step::DeleteLog(offset) => cluster.delete_log(offset.min(cluster.replica.end_offset)),
             Step::ChangeLeader { clock_ms } => cluster.change_leader(clock_ms),
             Step::Reset => cluster.reset(2),
+            Step::Upgrade => cluster.takes_any = true,
         }
         let checkpoint = cluster.replica.state.checkpoint();
         let restored = State::from_checkpoint(&checkpoint).unwrap();
@@ -546,8 +567,8 @@ fn a_record_that_no_worker_answers_comes_again_later_each_time() {
 }
 
 #[test]
-fn a_repeated_call_returns_the_records_that_it_does_not_get() {
-    let mut cluster = Cluster::new(6);
+fn before_level_4_a_repeated_call_returns_the_records_that_it_does_not_get() {
+    let mut cluster = Cluster { takes_any: false, ..Cluster::new(6) };
     cluster.lose_response(3, 60_000);
     let settlement = Return { delay_ms: Some(90_000), repetition: Some(0), ..Return::default() };
     let delayed = SettleRecords {
@@ -565,7 +586,7 @@ fn a_repeated_call_returns_the_records_that_it_does_not_get() {
 
 #[test]
 fn a_command_ends_a_limited_number_of_leases() {
-    let mut cluster = Cluster::new(2_500);
+    let mut cluster = Cluster { takes_any: false, ..Cluster::new(2_500) };
     let mut receive = |now_ms| {
         cluster.now_ms = now_ms;
         let lease = LeaseRecords { failures_max: 1, ..cluster.lease(2_500, 1_000) };
@@ -670,7 +691,7 @@ fn a_full_queue_delivers_no_new_records_and_forgets_none() {
 /// Otherwise, no worker gets a record any more.
 #[test]
 fn retention_makes_space_in_a_queue_that_is_full_of_dead_letters() {
-    let mut cluster = Cluster::new(OPEN_RECORDS_MAX as u32 + 5);
+    let mut cluster = Cluster { takes_any: false, ..Cluster::new(OPEN_RECORDS_MAX as u32 + 5) };
     for now_ms in 0..200 {
         cluster.now_ms = now_ms * 1_000;
         let lease = LeaseRecords { failures_max: 1, ..cluster.lease(u32::MAX, 100) };
@@ -772,7 +793,7 @@ fn all_queues_of_a_partition_share_a_limit() {
     let names = ["a", "b", "c"];
     let counts = names.map(|name| lease_all(&mut cluster, name));
     let rest = TOTAL_OPEN_RECORDS_MAX - OPEN_RECORDS_MAX;
-    assert_eq!(counts.map(|leased| leased.count as usize), [OPEN_RECORDS_MAX, rest, 0]);
+    assert_eq!(counts.each_ref().map(|leased| leased.count as usize), [OPEN_RECORDS_MAX, rest, 0]);
     // All records fail, each at another time and after another neighbor.
     for (name, Leased { epoch, count, .. }) in names.into_iter().zip(counts) {
         for n in 0..u64::from(count) {

@@ -105,6 +105,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         breaker_failures: ms as u32 % 5,
         returns_first: ms % 7 < 3,
         skips_backoff: ms % 11 < 4,
+        takes_any: ms % 13 < 9,
+        is_prefetch: ms % 13 < 3,
     });
     let settle = (id.clone(), 0..12u64, 0..1_000u64, 1..3u32, 0..4_000u64);
     let settle = settle.prop_map(|(group, offset, epoch, delivery, leader_ms)| SettleRecords {

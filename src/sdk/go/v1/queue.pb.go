@@ -50,8 +50,9 @@ type ReceiveRequest struct {
 	// Returns dead letters, without waiting if there are none. They remain dead letters until they
 	// are finished, even after a Nack or an expired lease.
 	DeadLetters bool `protobuf:"varint,9,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
-	// Set this if the worker is busy, and will start the records later. The call then receives no
-	// record that must be delivered on its own, and the expiry of its lease creates no dead letter.
+	// Set this if the worker is busy, and will start the records later. The call then does not wait,
+	// receives no record that must be delivered on its own, and its lease creates no dead letter when
+	// it expires.
 	Prefetch      bool `protobuf:"varint,10,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

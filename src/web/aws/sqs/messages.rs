@@ -218,8 +218,8 @@ async fn wait_for_messages(
 
 /// Returns messages of the queue itself.
 ///
-/// A call returns a record alone if it was delivered before, or if the queue is keyed or filtered.
-/// So there can be several calls, and only the first one waits.
+/// A call returns a record alone after its visibility timeout, and has the records of only one
+/// partition. So there can be several calls, and only the first one waits.
 async fn receive_own(
     caller: &Caller,
     worker: &Authorized<to::UseGroup>,
@@ -230,15 +230,17 @@ async fn receive_own(
     let call_id = attempt_id.or(invocation_id);
     // Nothing shows whether a program uses its id for the first time, so each call is a repetition.
     let mut repetition = retries.saturating_add(attempt_id.is_some().into());
-    let has_subscriptions =
-        worker.state().groups().named(name).is_some_and(|queue| !queue.subscriptions.is_empty());
+    let queue = worker.state().groups().named(name).cloned();
+    let has_subscriptions = queue.as_ref().is_some_and(|queue| !queue.subscriptions.is_empty());
+    // The queue would give the records of an expired lease a second attempt if they shared it.
+    let has_one_attempt = queue.is_some_and(|queue| queue.settings().failures_max == 1);
     let mut deliveries: Vec<api::Delivery> = Vec::new();
     let mut bytes = 0;
     while deliveries.len() < count as usize && bytes < BATCH_BYTES_MAX {
         let call_id = call_id.map_or(0, |id| id.wrapping_add(deliveries.len() as u64).max(1));
         let receive = api::ReceiveRequest {
             group: name.to_owned(),
-            max_records: count - deliveries.len() as u32,
+            max_records: if has_one_attempt { 1 } else { count - deliveries.len() as u32 },
             lease_ms,
             wait_ms: Some(if deliveries.is_empty() { wait_ms } else { 0 }),
             call_id,
@@ -260,8 +262,9 @@ async fn receive_own(
             Err(status) if deliveries.is_empty() => return Err(missing(status, name)),
             Err(_) => break,
         };
-        let is_alone = found.len() == 1 && (found[0].attempt > 1 || name.ends_with(FIFO));
-        let may_have_more = is_alone || (has_subscriptions && !found.is_empty());
+        let may_have_more = found.first().is_some_and(|first| {
+            first.attempt > 1 || name.ends_with(FIFO) || has_subscriptions || has_one_attempt
+        });
         bytes += found.iter().map(prost::Message::encoded_len).sum::<usize>();
         deliveries.extend(found);
         if !may_have_more {

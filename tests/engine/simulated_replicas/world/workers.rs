@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quipu_engine::partition::{
-    AddRecords, Command, Content, DeliveryId, GroupId, LeaseRecords, Leased, QueueCounts, Reply,
-    Request, Response, Return, SettleRecords, Settled, Settlement, Upcoming, UpcomingRecord,
+    AddRecords, Command, Content, DeliveryId, GroupId, LeaseRecords, Leased, LeasedRecord,
+    QueueCounts, Reply, Request, Response, Return, SettleRecords, Settled, Settlement, Upcoming,
+    UpcomingRecord,
 };
 use quipu_engine::raft::RequestId;
 use quipu_engine_testing::Rng;
@@ -132,12 +133,15 @@ impl Workers {
         let upcoming = self.upcoming(rng);
         LeaseRecords {
             group: queue(),
-            count_max: rng.between(1, 3) as u32,
+            count_max: rng.between(1, 5) as u32,
             lease_ms,
             upcoming: (self.is_keyed && !self.is_filtered).then_some(upcoming),
             is_keyed: self.is_keyed || self.is_filtered,
             failures_max: u32::MAX,
             call: self.requests + 1,
+            // The first commands are those of a cluster before level 4.
+            takes_any: self.requests > 20,
+            is_prefetch: self.requests > 20 && rng.chance(200),
             ..LeaseRecords::default()
         }
     }
@@ -198,15 +202,15 @@ impl Workers {
     fn take(
         &mut self,
         n: usize,
-        leased: Leased,
+        leased: &Leased,
         lease_ms: u64,
         sent_us: u64,
         now_us: u64,
         start: u64,
     ) {
-        let Leased { epoch, offset, count, delivery, cursor, .. } = leased;
+        let Leased { epoch, cursor, .. } = *leased;
         self.cursor = self.cursor.max(cursor);
-        for offset in offset..offset + u64::from(count) {
+        for LeasedRecord { offset, delivery, .. } in leased.to_records() {
             assert!(self.matches(offset), "{offset} does not match the filter");
             assert!(!self.confirmed.contains(&offset), "{offset} came again after it was finished");
             let mut jobs = self.all.iter().flat_map(|worker| &worker.jobs);
@@ -336,7 +340,7 @@ impl World {
         match (task, response) {
             (Task::Receive { lease_ms }, Some(Response::Applied(Reply::Leased(leased)))) => {
                 workers.all[n].unanswered = None;
-                workers.take(n, *leased, lease_ms, sent_us, now_us, start);
+                workers.take(n, leased, lease_ms, sent_us, now_us, start);
                 self.tally.add("queue-record-delivered", leased.count.into());
                 self.tally.add("queue-record-delivered-again", u64::from(leased.delivery > 1));
             }
