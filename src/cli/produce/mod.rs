@@ -132,7 +132,7 @@ Examples:
   quipu produce orders < orders.txt
   printf 'k1:v1\\nk2:v2\\n' | quipu produce orders --key-separator :
   echo '{\"key\":\"k1\",\"value\":null}' | quipu produce orders --input json
-  tail -f app.log | quipu produce logs --codec lz4
+  tail -f app.log | quipu produce logs
   echo 'reminder 7' | quipu produce reminders --delay 24h
   echo bob:-30 | quipu produce accounts --key-separator : --unchanged-since 0:42
 

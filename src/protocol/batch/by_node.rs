@@ -9,6 +9,8 @@
 //! * The value of the seal gives the batch the CRC-32 of its plain form. A partition recognizes a
 //!   retry by that checksum, so it does not matter which attempts were compressed.
 
+use std::borrow::Cow;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::Codec;
@@ -55,10 +57,8 @@ pub fn compress_by_node(
     assert_eq!(summary.codec, Codec::None, "only a plain batch can be compressed");
     let bytes_max = plain.len() - plain.len() / SAVED_PART_MIN;
     let Some(frame) = scratch.compress_zstd(plain, LEVEL, bytes_max)? else { return Ok(None) };
-    if frame.len() * RATIO_MAX < plain.len() {
-        return Ok(None);
-    }
-    let mut batch = wrap(head, Codec::Zstd, summary.record_count, plain.len(), frame);
+    let frame = padded(frame, plain.len().div_ceil(RATIO_MAX));
+    let mut batch = wrap(head, Codec::Zstd, summary.record_count, plain.len(), &frame);
     seal(&mut batch, crc);
     // DURABILITY: no reader has seen the compressed bytes yet. If they were wrong, acknowledged
     // records would be lost. The plain batch is valid, so equal bytes need no further check.
@@ -67,6 +67,19 @@ pub fn compress_by_node(
     }
     let summary = Summary { codec: Codec::Zstd, payload_bytes: batch.len() as u32, ..summary };
     Ok(Some((batch.freeze(), summary)))
+}
+
+/// Lengthens a frame to at least `bytes_min`, with empty blocks behind its header (RFC 8878,
+/// sections 3.1.1.1 and 3.1.1.2). An empty block is three zeros.
+fn padded(frame: &[u8], bytes_min: usize) -> Cow<'_, [u8]> {
+    if frame.len() >= bytes_min {
+        return frame.into();
+    }
+    // The frame has no dictionary. A single segment has no byte for its window, but always a size.
+    let is_single_segment = frame[4] & 0x20 != 0;
+    let size_bytes = [usize::from(is_single_segment), 2, 4, 8][usize::from(frame[4] >> 6)];
+    let (header, blocks) = frame.split_at(5 + usize::from(!is_single_segment) + size_bytes);
+    [header, &vec![0; (bytes_min - frame.len()).next_multiple_of(3)], blocks].concat().into()
 }
 
 /// Returns true if a node has compressed a valid batch, and not its producer. Reads no records.
@@ -152,8 +165,15 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_stays_plain_above_the_promised_ratio() {
-        assert_eq!(compressed(&batch_of(&[vec![0; 100_000]], Codec::None)), None);
+    fn repetitive_batches_shrink_by_the_promised_ratio() {
+        // The header of a frame has another form for each of these sizes.
+        for bytes in [20_000, 100_000, 900_000] {
+            let plain = batch_of(&[vec![0; bytes]], Codec::None);
+            let (stored, _) = compressed(&plain).unwrap();
+            let promised = plain.len() / RATIO_MAX;
+            assert!((promised..promised + 30).contains(&stored.len()), "{}", stored.len());
+            assert_eq!(as_received(&stored, &mut Scratch::default()).unwrap(), plain);
+        }
     }
 
     /// Otherwise, readers without zstd would stop at the first compacted batch.

@@ -7,9 +7,9 @@
 //! alone. Logs contain such commands, so each replica must still choose as it did then.
 //!
 //! # Invariants
-//! * No record becomes a dead letter because another one crashes their worker. When a lease of
-//!   several records expires, or one for a prefetch, its records are *spared*. Each of them is then
-//!   a *suspect*, and is leased alone to a worker that starts it at once.
+//! * No record becomes a dead letter because it waited in a worker that another one crashed. When a
+//!   lease of several records expires, or one for a prefetch, its records are *spared*. Each of
+//!   them is then a *suspect*, and is leased alone to a worker that starts it at once.
 //! * The last of several attempts is leased alone, too, because a worker that processes records as
 //!   a batch fails all of them together.
 //! * A retried call receives the same records, so that they do not wait for an unused lease. From
