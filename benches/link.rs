@@ -136,7 +136,7 @@ impl Clusters {
         let values = Input::Random.values(RECORD_BYTES);
         let started = Instant::now();
         for n in 0..RECORDS {
-            let record = Record { value: Some(values.get(n as u64)), ..Record::default() };
+            let record = Record { value: Some(values.get(n)), ..Record::default() };
             drop(producer.send(&record).await.unwrap());
         }
         producer.flush(Duration::MAX).await.unwrap();

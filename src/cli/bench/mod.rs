@@ -220,7 +220,7 @@ impl Plan {
         let values = Values::new(content, self.record_bytes as usize)
             .with_context(|| format!("cannot use --values {content}"))?;
         let factor = values.shrink_factor();
-        eprintln!("values: {content}, which shrink {factor:.1} times in batches of 16 KiB");
+        tell(format!("values: {content}, which shrink {factor:.1} times in batches of 16 KiB"));
         Ok(values)
     }
 

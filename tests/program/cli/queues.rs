@@ -126,7 +126,8 @@ async fn a_crash_turns_no_prefetched_record_into_a_dead_letter() {
     send(&client, 0..50).await;
     let crash = "test $QUIPU_OFFSET != 19 || kill -KILL $PPID";
     nodes.try_run(&["consume", "--queue", QUEUE, "--exec", crash]);
-    let printed = nodes.run(&["consume", "--queue", QUEUE, "--until-end", "--ack"]);
+    let printed = nodes.try_run(&["consume", "--queue", QUEUE, "--until-end", "--ack"]).stdout;
+    let printed = String::from_utf8(printed).unwrap();
     let missing = (20..50).find(|number| !printed.lines().any(|line| line == number.to_string()));
     assert_eq!(missing, None);
 }

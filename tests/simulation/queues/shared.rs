@@ -80,12 +80,12 @@ async fn a_job_wakes_one_worker_and_a_burst_wakes_all_that_it_needs() {
     let (mut nodes, client) = start(3, 1).await;
     let leader = leader(&client, TOPIC, 0).await;
     let stub = QueueServiceClient::new(channel(nodes.node(leader % 3 + 1).address()));
-    let (received, mut jobs) = mpsc::unbounded_channel();
+    let (received, mut jobs) = mpsc::channel(WORKERS as usize);
     let wait = async |_| {
         let request = ReceiveRequest { group: QUEUE.to_owned(), ..ReceiveRequest::default() };
         let deliveries = stub.clone().receive(request).await.unwrap().into_inner().deliveries;
         assert_eq!(deliveries.len(), 1);
-        received.send(()).unwrap();
+        received.try_send(()).unwrap();
     };
     let produce = async {
         sleep(Duration::from_secs(1)).await;
