@@ -21,8 +21,9 @@ use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Freshness};
 use quipu_client::{Client, ClientConfig};
 use quipu_engine::cluster::command::{Link, Topic, topic_of};
-use quipu_engine::cluster::{MirrorStatus, State};
+use quipu_engine::cluster::{MirrorStatus, State, next_tick};
 use quipu_engine::partition::Handle;
+use quipu_engine::wait;
 use quipu_protocol::proto::v1::{
     ErrorDetail, ErrorReason, MirrorLag, MirrorProgress, ReportMirrorsRequest,
 };
@@ -33,7 +34,7 @@ use tokio::time::{Instant, sleep};
 
 use super::mirror::append_time_at;
 use super::source::{Source, is_primary, is_source_of, sources};
-use super::wait_for_change;
+use super::{CHECK_INTERVAL, wait_for_change};
 
 /// Time limit for the answer of the origin.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,8 +97,13 @@ impl Task for Reporters {
                 Ok(client) => {
                     let context = self.context.clone();
                     let name = link.name.clone();
-                    let reporter =
-                        Reporter { context, link: name, client, reported: HashMap::new() };
+                    let reporter = Reporter {
+                        context,
+                        link: name,
+                        client,
+                        reported: HashMap::new(),
+                        in_round: HashSet::new(),
+                    };
                     let task =
                         self.tasks.spawn(self.context.runner().guard(Self::NAME, reporter.run()));
                     self.running.insert(link.name.clone(), (source, task));
@@ -120,6 +126,9 @@ struct Reporter {
     client: Client,
     /// The needed offsets that the origin has stored, with the time of the report.
     reported: HashMap<LogId, (u64, Instant)>,
+    /// The mirrors that were reported in this round, with the versions of their roles. A change of
+    /// the metadata causes a report of only the others, so its cost does not grow with the link.
+    in_round: HashSet<(LogId, u64)>,
 }
 
 /// A copied partition that this node leads.
@@ -134,7 +143,12 @@ struct Mirror<'a> {
 impl Reporter {
     async fn run(mut self) {
         let mut states = self.context.node().watch_state();
+        let mut round_end = Instant::now();
         loop {
+            if Instant::now() >= round_end {
+                round_end = next_tick(CHECK_INTERVAL);
+                self.in_round.clear();
+            }
             let state = states.borrow_and_update().clone();
             if let Some(link) =
                 sources(&self.context, &state).iter().find(|it| it.name == self.link)
@@ -142,14 +156,14 @@ impl Reporter {
                 self.report(&state, link).await;
             }
             sleep(PAUSE).await;
-            wait_for_change(&mut states).await;
+            wait::until(round_end, wait_for_change(&mut states)).await;
         }
     }
 
     /// Tells the origin the progress of each mirror of the link that this node leads, and notes the
     /// lags that the origin returns.
     async fn report(&mut self, state: &State, link: &Link) {
-        let mirrors = self.mirrors(state, link);
+        let mut mirrors = self.mirrors(state, link);
         let logs: HashSet<_> = mirrors.iter().map(|mirror| mirror.handle.log()).collect();
         // Forget the status of partitions that this node no longer leads.
         self.context.mirrors().set_all(&link.name, link.is_paused, &logs);
@@ -159,6 +173,10 @@ impl Reporter {
             self.context.mirrors().update(mirror.handle.log(), |it| it.is_paused = true);
         }
         self.reported.retain(|log, _| logs.contains(log));
+        // The change can be a new group, which needs records at once.
+        mirrors.retain(|it| {
+            self.in_round.insert((it.handle.log(), it.topic.role.version)) || it.is_kept
+        });
         // A group that this node does not know yet may need records that all others have read.
         let is_any_kept = mirrors.iter().any(|mirror| mirror.is_kept);
         let mut groups = None;
