@@ -69,6 +69,7 @@ use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::ReadBuffer;
 use crate::oidc::{Issuer, OidcConfig};
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
+use crate::queue::read_ahead::ReadAhead;
 use crate::tasks::Runner;
 
 /// Maximum number of concurrent searches through the files of logs.
@@ -121,6 +122,7 @@ struct Inner {
     obstacles: Obstacles,
     scanned: Scanned,
     lines: Lines,
+    read_ahead: ReadAhead,
     key_orders: KeyOrders,
     time_index: TimeIndex,
     writers: Writers,
@@ -180,6 +182,7 @@ impl Context {
             obstacles: Obstacles::default(),
             scanned: Scanned::default(),
             lines: Lines::default(),
+            read_ahead: ReadAhead::default(),
             key_orders: KeyOrders::default(),
             time_index: TimeIndex::default(),
             writers: Writers::default(),
@@ -222,6 +225,10 @@ impl Context {
 
     pub(crate) fn scanned(&self) -> &Scanned {
         &self.0.scanned
+    }
+
+    pub(crate) fn read_ahead(&self) -> &ReadAhead {
+        &self.0.read_ahead
     }
 
     pub(crate) fn key_orders(&self) -> &KeyOrders {

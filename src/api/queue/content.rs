@@ -21,6 +21,7 @@ use quipu_protocol::batch::plain_bytes;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
 
+use super::read_ahead::Neighbors;
 use crate::commands::execute;
 use crate::context::lookup::PartitionRef;
 use crate::limits::read_buffer::Disconnect;
@@ -121,6 +122,13 @@ impl<'a> Lookup<'a> {
     /// Returns the record at one of the offsets, or `None` if the log has none there.
     pub(super) async fn take(&mut self, offset: u64) -> Result<Option<Content>, Error> {
         if offset >= self.read.end {
+            let log = self.partition.target.log;
+            if let Some(kept) = self.context.read_ahead().get(log, offset)
+                && let Some(replica) = self.context.node().replica(log)
+                && offset >= replica.log_start()
+            {
+                return Ok(Some(kept));
+            }
             self.read = self.read_from(offset).await?;
         }
         Ok(self.read.contents.remove(&offset))
@@ -143,18 +151,25 @@ impl<'a> Lookup<'a> {
             read.end = read.end.max(batch_end);
             let offsets = self.within(stored.base_offset.max(first)..batch_end).to_vec();
             let (Some(&start), Some(&last)) = (offsets.first(), offsets.last()) else { continue };
-            let found = context.compute(plain_bytes(stored.payload()), move |scratch| {
-                let mut contents = Vec::with_capacity(offsets.len());
-                for (offset, record) in records_at(&stored, start..last + 1, scratch)? {
-                    if offsets.binary_search(&offset).is_ok() {
-                        let record = Bytes::copy_from_slice(record.encoded());
-                        let append_time_ms = stored.append_time_ms;
-                        contents.push((offset, Content { append_time_ms, record }));
-                    }
-                }
-                Ok(contents)
+            let bytes = plain_bytes(stored.payload());
+            let reads_ahead = Neighbors::are_worth_keeping(offsets.len(), &stored, bytes);
+            let found = context.compute(bytes, move |scratch| {
+                let range = if reads_ahead { 0..u64::MAX } else { start..last + 1 };
+                let records: Vec<_> = records_at(&stored, range, scratch)?.collect();
+                let wanted = records.iter().filter(|it| offsets.binary_search(&it.0).is_ok());
+                let neighbors = wanted.clone().next().filter(|_| reads_ahead);
+                let neighbors = neighbors.and_then(|it| Neighbors::of(&it.1, &stored, &records));
+                let contents = wanted.map(|(offset, record)| {
+                    let record = Bytes::copy_from_slice(record.encoded());
+                    (*offset, Content { append_time_ms: stored.append_time_ms, record })
+                });
+                Ok((contents.collect::<Vec<_>>(), neighbors))
             });
-            read.contents.extend(found.await?);
+            let (contents, neighbors) = found.await?;
+            read.contents.extend(contents);
+            if let Some(neighbors) = neighbors {
+                context.read_ahead().insert(target.log, neighbors);
+            }
         }
         Ok(read)
     }

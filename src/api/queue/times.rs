@@ -1,5 +1,6 @@
 //! The headers with which a producer delays a record, or lets it expire.
 
+use quipu_protocol::batch::RecordView;
 use quipu_protocol::proto::v1 as api;
 use quipu_protocol::types::{DELIVER_AT, EARLIEST_TIME_MS, EXPIRES_AT, TIME_MS_MIN, now_ms};
 
@@ -29,7 +30,11 @@ impl Times {
         Self::parse(&record.headers.iter().map(|header| (header.name.as_str(), header.value())))
     }
 
-    pub(super) fn parse<'a>(headers: &(impl Iterator<Item = (&'a str, &'a [u8])> + Clone)) -> Self {
+    pub(super) fn of_view(record: &RecordView<'_>) -> Self {
+        Self::parse(&record.headers().map(|(name, value)| (name, value.unwrap_or_default())))
+    }
+
+    fn parse<'a>(headers: &(impl Iterator<Item = (&'a str, &'a [u8])> + Clone)) -> Self {
         let time = |wanted| match headers.clone().find(|(name, _)| *name == wanted) {
             Some((_, value)) => time_ms_in(value),
             None => Ok(None),

@@ -203,9 +203,7 @@ impl Reader {
                 }
                 Some(Match::No | Match::Unreadable) => continue,
             }
-            let times = Times::parse(
-                &record.headers().map(|(name, value)| (name, value.unwrap_or_default())),
-            );
+            let times = Times::of_view(&record);
             let times = times.with_delay(stored.append_time_ms, self.delay_ms);
             let deliver_at_ms = times.delayed_until_ms();
             let has_expired = self.expiry.has_expired(stored.append_time_ms, times);

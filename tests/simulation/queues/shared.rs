@@ -11,6 +11,7 @@ use quipu_testing::leader;
 use quipu_testing::queues::{QUEUE, TOPIC, create_topic, receive, send, value};
 use quipu_testing::stubs::QueueServiceClient;
 use quipu_testing::tls::channel;
+use quipu_testing::transactions::records;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -100,4 +101,16 @@ async fn a_job_wakes_one_worker_and_a_burst_wakes_all_that_it_needs() {
     };
     let (_, sent) = tokio::join!(join_all((0..WORKERS).map(wait)), produce);
     assert!(sent.elapsed() < Duration::from_secs(2), "some workers have missed the burst");
+}
+
+#[apply(simulated)]
+async fn single_jobs_from_a_large_batch_are_exact_and_end_with_their_deletion() {
+    let (_nodes, client) = start(3, 1).await;
+    let values = Vec::from_iter((0..6_000).map(|number| number.to_string()));
+    client.call(records(TOPIC, Some(0), &values)).await.unwrap();
+    for offset in 0..3 {
+        assert_eq!(numbers(&receive(&client, 1, 60_000).await), [offset]);
+    }
+    client.delete_records(TOPIC, 0, 5_000).await.unwrap();
+    assert_eq!(numbers(&receive(&client, 2, 60_000).await), [5_000, 5_001]);
 }
