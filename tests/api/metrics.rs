@@ -21,7 +21,7 @@ use quipu::proto::v1::{
 use quipu::server::metrics_catalog;
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::{Channel, admin_token, channel, client_config, optional, origin_access};
-use quipu_testing::{Servers, amqp, kafka, wait_for};
+use quipu_testing::{Servers, amqp, kafka, noise, wait_for};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -197,7 +197,7 @@ async fn every_metric_changes() {
         use_every_method(node, base_sequence, &mut producer_id).await;
     }
     let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
-    let value = vec![7; 100 << 10];
+    let value = noise(100 << 10).into_bytes();
     for _ in 0..10 {
         let record = batch::Record { value: Some(&value), ..Default::default() };
         producer.send(&record).await.unwrap().await.unwrap();

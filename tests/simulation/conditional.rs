@@ -15,6 +15,7 @@ use quipu::proto::v1::{
 };
 use quipu_testing::http1::{self, post};
 use quipu_testing::load::TOPIC;
+use quipu_testing::noise;
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
 use quipu_testing::transactions::{numbered_write, records};
@@ -49,7 +50,7 @@ fn assert_fails(outcome: Result<u64, String>, reason: &str) {
 }
 
 async fn store_megabytes(client: &Client, count: usize) {
-    let request = records(TOPIC, Some(0), &vec!["x".repeat(50_000); 10]);
+    let request = records(TOPIC, Some(0), &[50_000; 10].map(noise));
     for _ in 0..count {
         client.call(request.clone()).await.unwrap();
     }

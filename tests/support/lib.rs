@@ -16,6 +16,7 @@
 //! * Producers, and a check that no record is lost: [`Load`].
 //! * Clients of all kinds for random faults, and their checks: [`workloads`].
 //! * Random numbers: [`Rng`] with [`seed`].
+//! * Values that do not shrink: [`noise()`].
 //! * A disk that fails: [`sim_fs`], [`image`], [`preload`].
 //!
 //! `src/docs/internals/testing.md` explains the test suites and the rules for a new test.
@@ -35,6 +36,7 @@ pub mod load;
 pub mod load_balancer;
 pub mod members;
 mod node;
+mod noise;
 pub mod preload;
 mod process;
 pub mod queues;
@@ -54,5 +56,6 @@ pub use quipu_engine_testing::*;
 pub use self::cluster::{Cluster, leader};
 pub use self::load::Load;
 pub use self::node::{Addresses, Node, seeds};
+pub use self::noise::noise;
 pub use self::process::{Process, command, free_address, program};
 pub use self::servers::Servers;

@@ -13,7 +13,7 @@ use quipu::tls::TlsConfig;
 use quipu_testing::tls::{admin_token, authorities, files};
 use quipu_testing::transactions::{numbered_write, records};
 use quipu_testing::users::{add_user, create_user};
-use quipu_testing::{Addresses, Node, TIMEOUT, kafka, temp_dir, wait_for};
+use quipu_testing::{Addresses, Node, TIMEOUT, kafka, noise, temp_dir, wait_for};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -184,7 +184,7 @@ async fn a_team_that_does_its_worst_leaves_room_for_the_other_team() {
         site.start_transactions(&token, "b.payments").await,
         TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     );
-    let large = records("a.big", Some(0), &["x".repeat(200_000)]);
+    let large = records("a.big", Some(0), &[noise(200_000)]);
     let refused =
         wait_for("the end of the space", async || first.call(large.clone()).await.err()).await;
     assert!(refused.to_string().contains("--stored-bytes"), "{refused}");

@@ -10,7 +10,7 @@ use quipu::proto::v1::{
 use quipu::types::now_ms;
 use quipu_testing::load::TOPIC;
 use quipu_testing::transactions::records;
-use quipu_testing::{kafka, wait_for};
+use quipu_testing::{kafka, noise, wait_for};
 use tokio::time::sleep;
 
 use super::store::{Store, URL};
@@ -322,7 +322,7 @@ async fn an_upload_on_a_slow_line_has_the_time_that_it_needs() {
     let client = cluster.client();
     cluster.create_topic(1, 1).await;
     for _ in 0..20 {
-        client.call(records(TOPIC, Some(0), &["x".repeat(100_000)])).await.unwrap();
+        client.call(records(TOPIC, Some(0), &[noise(100_000)])).await.unwrap();
     }
     store.state().upload_rate = 100_000;
     set_bucket(&client).await;

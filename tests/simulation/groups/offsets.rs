@@ -11,6 +11,7 @@ use quipu::proto::v1::{
     ResetOffsetsRequest, TopicPartitions,
 };
 use quipu_testing::members::{GROUP, Groups, Member, Response, TOPIC, group, outcome, reason};
+use quipu_testing::noise;
 use quipu_testing::wait_for;
 
 use super::{create_topic, groups, produce, produce_through, producer};
@@ -154,7 +155,7 @@ async fn resets_do_not_use_up_the_credit_of_a_slow_member() {
     create_topic(&cluster, TOPIC, 1).await;
     let mut client = producer(&cluster, 0);
     for _ in 0..40 {
-        produce_through(&mut client, 0, &[7; 500_000]).await;
+        produce_through(&mut client, 0, noise(500_000).as_bytes()).await;
     }
     let mut client = groups(&cluster, 0);
     client.create_group(group()).await.unwrap();

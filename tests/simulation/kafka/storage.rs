@@ -7,6 +7,7 @@ use quipu::kafka::messages::records::{
     InitProducerIdResponse, ProduceResponse,
 };
 use quipu_testing::kafka::{Client, batch, fetch, produce};
+use quipu_testing::noise;
 use quipu_testing::wait_for;
 
 use super::{BATCHES, RECORDS, TOPIC, connect_to_leader, read_all, start, store_all, values_of};
@@ -34,7 +35,8 @@ async fn a_slow_client_gets_records_whose_segments_are_deleted() {
     let topic = grpc.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
     let log = &topic.partitions[0].log_id;
     let mut client = connect_to_leader(&cluster.addresses()).await;
-    let value = |n: usize| format!("{n:04}").repeat(RECORD_BYTES / 4);
+    let filler = noise(RECORD_BYTES - 4);
+    let value = |n: usize| format!("{n:04}{filler}");
     for n in 0..LARGE {
         let request = produce(TOPIC, batch(&[value(n)], None));
         let stored: ProduceResponse = client.call(Api::Produce, 9, &request).await.unwrap();
@@ -117,7 +119,7 @@ async fn kafkajs_gets_no_acknowledgement_for_the_sequence_number_of_a_deleted_ba
         assert_eq!(send_first_batch(&mut client, 7, "first").await, (0, 0));
     }
     for _ in 0..LARGE {
-        let request = produce(TOPIC, batch(&["x".repeat(RECORD_BYTES)], None));
+        let request = produce(TOPIC, batch(&[noise(RECORD_BYTES)], None));
         let stored: ProduceResponse = client.call(Api::Produce, 9, &request).await.unwrap();
         assert_eq!(stored.responses[0].partition_responses[0].error_code, 0);
     }

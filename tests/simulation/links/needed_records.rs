@@ -3,6 +3,7 @@
 use quipu::batch;
 use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{CommitOffsetsRequest, OffsetCommit};
+use quipu_testing::noise;
 use quipu_testing::queues::create_group_of;
 use quipu_testing::wait_for;
 
@@ -14,7 +15,7 @@ const RETENTION_BYTES: u64 = 1 << 20;
 /// Produces records of `bytes` bytes, each in its own batch.
 async fn produce(client: &Client, topic: &str, partitions: std::ops::Range<u32>, bytes: usize) {
     let producer = client.producer(ProducerConfig::new(topic)).await.unwrap();
-    let value = vec![7; bytes];
+    let value = noise(bytes).into_bytes();
     let mut sent = Vec::new();
     for partition in partitions {
         let record = batch::Record { value: Some(&value), ..Default::default() };

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use quipu::batch;
 use quipu::client::{Client, NewTopic, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::CreateGroupRequest;
-use quipu_testing::{leader, wait_for};
+use quipu_testing::{leader, noise, wait_for};
 
 use crate::cluster::Cluster;
 use crate::links::produce;
@@ -77,7 +77,7 @@ async fn start(interval: Duration) -> (Cluster, Client, String) {
 /// Produces records of 256 KiB, each in its own batch.
 async fn send(client: &Client, count: usize) {
     let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
-    let value = vec![7; 256 << 10];
+    let value = noise(256 << 10).into_bytes();
     for _ in 0..count {
         let record = batch::Record { value: Some(&value), ..Default::default() };
         producer.send_to(0, &record).await.unwrap().await.unwrap();

@@ -11,6 +11,7 @@ use quipu::proto::v1::{
     AddPartitionsRequest, CreateGroupRequest, CreateTopicRequest, DeleteGroupRequest,
 };
 use quipu_testing::load::{Load, TOPIC, read_all};
+use quipu_testing::noise;
 use quipu_testing::tls::client_config;
 use quipu_testing::transactions::records;
 use quipu_testing::wait_for;
@@ -98,7 +99,7 @@ async fn retention_by_size_applies_on_all_nodes() {
     let client = cluster.client();
     let topic = client.create_topic(request).await.unwrap();
     let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
-    let value = vec![7; MIB / 4];
+    let value = noise(MIB / 4).into_bytes();
     for _ in 0..32 {
         let record = batch::Record { value: Some(&value), ..Default::default() };
         producer.send_to(0, &record).await.unwrap().await.unwrap();

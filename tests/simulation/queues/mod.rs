@@ -26,7 +26,7 @@ use quipu_testing::queues::{
     QUEUE, TOPIC, ack, create_group, create_topic, next, open, receive, receive_now, reject_one,
     send, send_one, value,
 };
-use quipu_testing::{TIMEOUT, leader, wait_for};
+use quipu_testing::{TIMEOUT, leader, noise, wait_for};
 use tokio::task::JoinHandle;
 
 use crate::cluster::Cluster;
@@ -179,7 +179,7 @@ async fn a_lease_ends_although_the_leader_keeps_changing() {
 
 /// Sends and processes large records. A segment has room for 4 of them.
 async fn process_three_segments(client: &Client) {
-    let large = "x".repeat(256 << 10);
+    let large = noise(256 << 10);
     for _ in 0..12 {
         send_one(client, TOPIC, "k", &large, Duration::ZERO).await;
         let job = receive(client, 1, 60_000).await.remove(0);

@@ -77,7 +77,8 @@ async fn the_jobs_of_a_worker_that_crashed_come_alone_and_are_no_dead_letters() 
 #[apply(simulated)]
 async fn a_job_wakes_one_worker_and_a_burst_wakes_all_that_it_needs() {
     const WORKERS: u64 = 60;
-    const SEARCHES: &str = r#"quipu_rpc_requests_total{method="FindRecords",code="OK"}"#;
+    const SEARCHES: &str =
+        r#"quipu_rpc_requests_total{method="GroupPeerService/FindRecords",code="OK"}"#;
     let (mut nodes, client) = start(3, 1).await;
     let leader = leader(&client, TOPIC, 0).await;
     let stub = QueueServiceClient::new(channel(nodes.node(leader % 3 + 1).address()));
@@ -90,12 +91,12 @@ async fn a_job_wakes_one_worker_and_a_burst_wakes_all_that_it_needs() {
     };
     let produce = async {
         sleep(Duration::from_secs(1)).await;
-        let before = nodes.node(leader).metric(SEARCHES).await.expect("the workers have searched");
+        let before = nodes.node(leader).metric(SEARCHES).await.unwrap_or(0.0);
         send(&client, 0..1).await;
         jobs.recv().await;
         sleep(Duration::from_millis(500)).await;
         let searches = nodes.node(leader).metric(SEARCHES).await.unwrap() - before;
-        assert!(searches < 10.0, "one job has caused {searches} searches");
+        assert!((1.0..10.0).contains(&searches), "one job has caused {searches} searches");
         send(&client, 1..WORKERS).await;
         Instant::now()
     };

@@ -7,7 +7,7 @@ use quipu::client::{
     Client, ClientConfig, ConsumerConfig, NewTopic, OffsetSpec, ProducerConfig, ProducerRecord,
 };
 use quipu::proto::v1::CreateLinkRequest;
-use quipu_testing::{Node, Wait, seeds};
+use quipu_testing::{Node, Wait, noise, seeds};
 use tokio::time::timeout;
 
 use super::cluster::TIMEOUT;
@@ -69,15 +69,15 @@ impl Clusters {
         let [first, second] = &self.clients;
         first.create_topic(NewTopic::new("large").partitions(partitions)).await?;
         let producer = first.producer(ProducerConfig::new("large")).await?;
-        let value = vec![b'x'; RECORD_BYTES];
         let started = Instant::now();
-        for _ in 0..bytes / value.len() {
+        for _ in 0..bytes / RECORD_BYTES {
+            let value = noise(RECORD_BYTES).into_bytes();
             let record = ProducerRecord { value: Some(&value), ..ProducerRecord::default() };
             drop(producer.send(&record).await?);
         }
         producer.flush(Duration::MAX).await.unwrap();
         let mut copied = 0;
-        while copied < (bytes / value.len()) as u64 {
+        while copied < (bytes / RECORD_BYTES) as u64 {
             let poll = async || {
                 let link = second.describe_link(LINK).await?;
                 let copies = link.partitions.iter().filter(|copy| copy.topic == "large");

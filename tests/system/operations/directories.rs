@@ -8,7 +8,7 @@ use quipu::batch::Record;
 use quipu::client::{ConsumerConfig, Event, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::DescribeClusterResponse;
 use quipu_testing::load::TOPIC;
-use quipu_testing::{Cluster, Load, Node, TIMEOUT, copy_directory, wait_for};
+use quipu_testing::{Cluster, Load, Node, TIMEOUT, copy_directory, noise, wait_for};
 
 const NODE: u64 = 2;
 
@@ -156,7 +156,7 @@ async fn a_replica_without_the_start_of_its_log_is_replaced() {
     let mut cluster = Cluster::start(3).await;
     let topic = cluster.create_topic(1, 3).await;
     let producer = cluster.client().producer(ProducerConfig::new(TOPIC)).await.unwrap();
-    let value = vec![7; 100_000];
+    let value = noise(100_000).into_bytes();
     for _ in 0..RECORDS {
         let record = Record { value: Some(&value), ..Record::default() };
         producer.send(&record).await.unwrap().await.unwrap();

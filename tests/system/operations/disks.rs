@@ -13,7 +13,7 @@ use quipu_testing::members::produce_through;
 use quipu_testing::members::{self, GROUP, Member};
 use quipu_testing::stubs::LogServiceClient;
 use quipu_testing::tls::channel;
-use quipu_testing::{Cluster, Load, wait_for};
+use quipu_testing::{Cluster, Load, noise, wait_for};
 use tokio::time::timeout;
 
 use crate::programs::expect_success;
@@ -133,7 +133,7 @@ async fn members_on_a_node_with_a_full_disk_get_new_records() {
     cluster.client().transfer_leadership(members::TOPIC, 0, 2).await.unwrap();
     let mut other = LogServiceClient::new(channel(cluster.node(2).addresses.clients));
     for _ in 0..60 {
-        produce_through(&mut other, 0, &[7; 500_000]).await;
+        produce_through(&mut other, 0, noise(500_000).as_bytes()).await;
     }
     member.wait_for_partitions(1).await;
     let read = member.wait_for_offset(60);

@@ -8,7 +8,7 @@ use quipu::client::{
 use quipu::proto::v1::{
     CreateGroupRequest, CreateTopicRequest, GetMetricsRequest, ListClientsRequest,
 };
-use quipu_testing::{Cluster, wait_for};
+use quipu_testing::{Cluster, noise, wait_for};
 use serde_json::Value;
 
 const RECORD_BYTES: usize = 100_000;
@@ -23,7 +23,7 @@ async fn create_topic(client: &Client, name: &str, records: usize) {
     };
     client.create_topic(request).await.unwrap();
     let producer = client.producer(ProducerConfig::new(name)).await.unwrap();
-    let value = vec![7; RECORD_BYTES];
+    let value = noise(RECORD_BYTES).into_bytes();
     for _ in 0..records {
         let record = batch::Record { value: Some(&value), ..Default::default() };
         producer.send_to(1, &record).await.unwrap().await.unwrap();
