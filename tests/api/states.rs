@@ -167,7 +167,7 @@ async fn corrupt_records_are_read_from_another_replica() {
     cluster.topic("t", 1).await;
     let follower = cluster.followers("t", 0).await[0];
     let mut client = follower.client().await;
-    let batch = batch_of([1], 5_000, Codec::None);
+    let batch = batch_of([1], 3_000, Codec::None);
     let produce = ProduceRequest { batch: batch.clone(), ..request("t", 0, 0) };
     client.produce(produce).await.unwrap();
     let handle = follower.node.replica(cluster.log("t", 0)).unwrap();
@@ -183,7 +183,7 @@ async fn corrupt_records_without_another_replica_return_an_error() {
     let cluster = Cluster::single_node().await;
     cluster.topic("t", 1).await;
     let mut client = cluster.nodes[0].client().await;
-    let batch = batch_of([1], 5_000, Codec::None);
+    let batch = batch_of([1], 3_000, Codec::None);
     client.produce(ProduceRequest { batch: batch.clone(), ..request("t", 0, 0) }).await.unwrap();
     client.produce(request("t", 0, 2)).await.unwrap();
     corrupt(&cluster, 1, &batch);

@@ -8,7 +8,7 @@
 //! | `primary` | keeps applications out of a standby |
 //! | `producer_ids` | hands out the ids of producers |
 //! | `measurements`, `history` | sizes and lags on all nodes, and the load of the last hour |
-//! | `lines` | the workers that wait for records |
+//! | `lines`, `read_ahead` | the workers that wait for records, and the records that come next |
 //! | `key_orders`, `obstacle`, `pair`, `scanned`, `time_index`, `writers` | the state of features |
 //!
 //! # Invariants
@@ -27,6 +27,7 @@ pub mod pair;
 mod pauses;
 pub mod primary;
 mod producer_ids;
+pub(crate) mod read_ahead;
 pub(crate) mod scanned;
 pub(crate) mod time_index;
 pub(crate) mod writers;
@@ -55,6 +56,7 @@ use self::lines::Lines;
 use self::measurements::Measured;
 use self::obstacle::Obstacles;
 use self::pair::Peer;
+use self::read_ahead::ReadAhead;
 use self::scanned::Scanned;
 use self::time_index::TimeIndex;
 use self::writers::Writers;
@@ -69,7 +71,6 @@ use crate::limits::quota::Throttle;
 use crate::limits::read_buffer::ReadBuffer;
 use crate::oidc::{Issuer, OidcConfig};
 use crate::peer::{self, Backoff, Channel, Channels, ProposeError, Proposer, RequestContext};
-use crate::queue::read_ahead::ReadAhead;
 use crate::tasks::Runner;
 
 /// Maximum number of concurrent searches through the files of logs.
@@ -182,7 +183,7 @@ impl Context {
             obstacles: Obstacles::default(),
             scanned: Scanned::default(),
             lines: Lines::default(),
-            read_ahead: ReadAhead::default(),
+            read_ahead: ReadAhead::new(limits.client_memory_bytes / 32),
             key_orders: KeyOrders::default(),
             time_index: TimeIndex::default(),
             writers: Writers::default(),

@@ -87,7 +87,7 @@ pub struct Limits {
     pub requests_in_flight_max: usize,
     /// Memory for all that the node holds for clients. One half is for converted records that they
     /// have not read yet: see [`read_buffer`]. The other one is for the rest: see
-    /// [`quipu_protocol::proto::stream::ClientMemory`].
+    /// [`quipu_protocol::proto::stream::ClientMemory`]. Queues read ahead with a 32nd on top.
     pub client_memory_bytes: usize,
     /// Maximum number of concurrent reads that may wait for a disk.
     pub cold_reads_max: usize,

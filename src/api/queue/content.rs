@@ -17,13 +17,15 @@ use quipu_engine::group::Group;
 use quipu_engine::partition::{
     Command, Content, DeliveryId, Handle, SETTLED_MAX, SettleRecords, Settlement,
 };
-use quipu_protocol::batch::plain_bytes;
+use quipu_protocol::batch::{RecordView, plain_bytes};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
 use quipu_protocol::proto::v1 as api;
+use quipu_protocol::types::now_ms;
 
-use super::read_ahead::Neighbors;
+use super::times::Times;
 use crate::commands::execute;
 use crate::context::lookup::PartitionRef;
+use crate::context::read_ahead::Neighbors;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::partitions::GroupPartition;
@@ -33,6 +35,8 @@ use crate::{Context, Error};
 
 /// The distance between two wanted offsets from which on a [`Lookup`] skips the batches in between.
 const GAP_MIN: u64 = 32;
+/// A delayed record is read ahead if it is due this close to the wanted one.
+const NEAR_MS: u64 = 60_000;
 
 /// Fetches the records with these offsets. If a replica has deleted them, asks the leader: replicas
 /// delete their files at different times.
@@ -152,13 +156,14 @@ impl<'a> Lookup<'a> {
             let offsets = self.within(stored.base_offset.max(first)..batch_end).to_vec();
             let (Some(&start), Some(&last)) = (offsets.first(), offsets.last()) else { continue };
             let bytes = plain_bytes(stored.payload());
-            let reads_ahead = Neighbors::are_worth_keeping(offsets.len(), &stored, bytes);
+            let reads_ahead = context.read_ahead().takes(bytes)
+                && 4 * offsets.len() <= stored.record_count as usize;
             let found = context.compute(bytes, move |scratch| {
                 let range = if reads_ahead { 0..u64::MAX } else { start..last + 1 };
                 let records: Vec<_> = records_at(&stored, range, scratch)?.collect();
                 let wanted = records.iter().filter(|it| offsets.binary_search(&it.0).is_ok());
                 let neighbors = wanted.clone().next().filter(|_| reads_ahead);
-                let neighbors = neighbors.and_then(|it| Neighbors::of(&it.1, &stored, &records));
+                let neighbors = neighbors.and_then(|it| neighbors_of(&it.1, &stored, &records));
                 let contents = wanted.map(|(offset, record)| {
                     let record = Bytes::copy_from_slice(record.encoded());
                     (*offset, Content { append_time_ms: stored.append_time_ms, record })
@@ -179,6 +184,22 @@ impl<'a> Lookup<'a> {
         let later = &self.offsets[self.offsets.partition_point(|it| *it < range.start)..];
         &later[..later.partition_point(|it| *it < range.end)]
     }
+}
+
+/// Chooses the records of a batch that a queue will lease soon after the `wanted` one. Returns
+/// `None` if that is not due, because the queue then only passes over it.
+fn neighbors_of(
+    wanted: &RecordView<'_>,
+    batch: &api::StoredBatch,
+    records: &[(u64, RecordView<'_>)],
+) -> Option<Neighbors> {
+    let now_ms = now_ms();
+    let due_ms = Times::of_view(wanted).deliver_at_ms.unwrap_or(now_ms);
+    let near = records.iter().filter(|(_, record)| {
+        Times::of_view(record).deliver_at_ms.is_none_or(|at_ms| at_ms.abs_diff(due_ms) <= NEAR_MS)
+    });
+    let encoded = near.map(|(offset, record)| (*offset, record.encoded()));
+    (due_ms <= now_ms).then(|| Neighbors::new(batch, encoded))
 }
 
 /// Reads a single record from the log. Returns `None` if there is none at this offset.

@@ -15,7 +15,6 @@
 //! | `declared` | the consumers of AMQP clients, and the expiry of idle queues |
 //! | `key_order` | keeps the order of each key when a topic gets more partitions |
 //! | `open`, `content` | lists unfinished records, and keeps their content |
-//! | `read_ahead` | keeps the next jobs from large batches that were just read |
 //! | `full` | tells a worker why a full queue delivers nothing |
 //! | `sqs` | the attributes of SQS that apply to all workers |
 //! | `tasks/` | background work: filters, expiry, the maximum length and dead-letter routing |
@@ -30,7 +29,6 @@ mod lease;
 pub(crate) mod length;
 pub(crate) mod newest;
 pub mod open;
-pub(crate) mod read_ahead;
 pub mod receive;
 pub mod search;
 pub mod session;
