@@ -18,7 +18,7 @@ impl Site {
     /// Writes that many megabytes to the topic `bulk`, unless the cluster refuses them.
     fn produce_bulk(&self, megabytes: u32) {
         self.try_run(&format!(
-            "head -c {megabytes}M /dev/zero | tr '\\0' x | fold -w 100000 |
+            "head -c {megabytes}M /dev/urandom | base64 --wrap 100000 |
              quipu --timeout 5s produce bulk"
         ));
     }
