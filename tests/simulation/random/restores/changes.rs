@@ -126,7 +126,14 @@ impl Application {
         let client = &self.client;
         match self.rng.below(4) {
             0 => client.delete_topic(topic).await.map(drop),
-            1 => client.add_partitions(topic, partitions + 1).await.map(drop),
+            1 => {
+                client.add_partitions(topic, partitions + 1).await?;
+                if self.is_repeatable {
+                    // A keyed queue holds later records back until it has found the earlier ones.
+                    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+                }
+                Ok(())
+            }
             2 => {
                 let end = client.list_offsets(topic, vec![0], OffsetSpec::Latest).await?[0].offset;
                 client.delete_records(topic, 0, self.rng.between(0, end)).await.map(drop)

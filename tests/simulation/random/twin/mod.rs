@@ -63,6 +63,10 @@ pub async fn run() {
                 for cluster in &mut run.pair.clusters {
                     schedule.finish(cluster).await;
                 }
+                // A node that has just resumed refuses writes. A power cut leaves a dead
+                // connection, on which a call has an unknown outcome.
+                sleep(Duration::from_secs(3)).await;
+                run.client = run.pair.client();
                 messaging::wait_until_served(run.pair.primary()).await;
                 run.pair.wait_until_ready().await;
             }
