@@ -24,6 +24,18 @@ fn numbers(jobs: &[Delivery]) -> Vec<u64> {
     jobs.iter().map(|job| job.offset).collect()
 }
 
+async fn create_filtered_queue(client: &Client, filter: &str) {
+    let queue = CreateGroupRequest {
+        name: QUEUE.to_owned(),
+        mode: GroupMode::KeyedQueue.into(),
+        topics: vec![TOPIC.to_owned()],
+        filter: filter.to_owned(),
+        start: Some(OffsetSpec::Earliest.into()),
+        ..CreateGroupRequest::default()
+    };
+    client.create_group(queue).await.unwrap();
+}
+
 async fn fail(client: &Client, jobs: impl Iterator<Item = &Delivery>) {
     let receipts = jobs.map(|job| job.receipt.clone()).collect();
     let nack = NackRequest { receipts, retry_after_ms: Some(0), ..NackRequest::default() };
@@ -39,15 +51,7 @@ async fn keyed_filtered_and_retried_jobs_share_a_lease_also_with_a_new_leader() 
     for first in (0..300).step_by(30) {
         send(&client, first..first + 30).await;
     }
-    let queue = CreateGroupRequest {
-        name: QUEUE.to_owned(),
-        mode: GroupMode::KeyedQueue.into(),
-        topics: vec![TOPIC.to_owned()],
-        filter: "key LIKE '%00' OR key LIKE '1%5'".to_owned(),
-        start: Some(OffsetSpec::Earliest.into()),
-        ..CreateGroupRequest::default()
-    };
-    client.create_group(queue).await.unwrap();
+    create_filtered_queue(&client, "key LIKE '%00' OR key LIKE '1%5'").await;
     sleep(Duration::from_secs(1)).await;
     let jobs = receive(&client, 100, 60_000).await;
     assert_eq!(numbers(&jobs), [15, 100, 105, 115, 125, 135, 145, 155, 165, 175, 185, 195, 200]);
@@ -114,4 +118,19 @@ async fn single_jobs_from_a_large_batch_are_exact_and_end_with_their_deletion() 
     }
     client.delete_records(TOPIC, 0, 5_000).await.unwrap();
     assert_eq!(numbers(&receive(&client, 2, 60_000).await), [5_000, 5_001]);
+}
+
+#[apply(simulated)]
+async fn new_partitions_do_not_wait_for_a_scan_that_has_found_nothing() {
+    let nodes = Cluster::start(3).await;
+    let client = nodes.client();
+    create_topic(&client, 1, 3).await;
+    create_filtered_queue(&client, "key = 'wanted'").await;
+    client.call(records(TOPIC, Some(0), &["other".to_owned()])).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    client.add_partitions(TOPIC, 2).await.unwrap();
+    let added = Instant::now();
+    client.call(records(TOPIC, Some(1), &["wanted".to_owned()])).await.unwrap();
+    assert_eq!(value(&receive(&client, 1, 60_000).await[0]), "wanted");
+    assert!(added.elapsed() < Duration::from_secs(5), "{:?}", added.elapsed());
 }

@@ -261,7 +261,8 @@ impl Scan {
         }
         Ok(Some(match order {
             Some(_) => key_order::POLL,
-            None if has_advanced => store_in,
+            // New partitions, or the end of the subscription, can make the cursor awaited.
+            None if has_advanced => store_in.min(key_order::POLL),
             None => Duration::MAX,
         }))
     }
