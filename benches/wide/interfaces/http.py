@@ -82,9 +82,9 @@ def list_dead_letters(trial: Trial) -> int:
         while True:
             page = node.call("QueueService/ListFailedRecords", **request)
             received += sum("value" in letter["record"] for letter in page["records"])
-            if not page.get("nextPageToken"):
+            if not page.get("next_page_token"):
                 return received
-            request["pageToken"] = page["nextPageToken"]
+            request["page_token"] = page["next_page_token"]
 
 
 def publish(trial: Trial) -> None:
