@@ -121,13 +121,9 @@ impl Context {
                     || (availability == Availability::OnlyPrimary
                         && state.pair().takeovers != takeovers)
             };
-            let mut states = context.node().watch_state();
-            loop {
-                let state = states.borrow_and_update().clone();
-                if has_ended(&state) {
-                    break;
-                }
-                if states.changed().await.is_err() {
+            let mut changes = context.node().watch_access();
+            while !has_ended(&context.node().state()) {
+                if changes.changed().await.is_err() {
                     // The node is stopping, and ends the call in order.
                     std::future::pending::<()>().await;
                 }

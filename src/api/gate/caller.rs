@@ -307,7 +307,7 @@ impl Caller {
         if self.user().is_none() {
             return std::future::pending().await;
         }
-        let mut states = self.context().node().watch_state();
+        let mut changes = self.context().node().watch_access();
         loop {
             // The first check comes before the wait: the user can have changed since the call was
             // admitted.
@@ -317,7 +317,7 @@ impl Caller {
                 return error;
             }
             // `changed` cannot fail, because this call keeps the node alive.
-            wait::at_most(CHECK_INTERVAL, states.changed()).await;
+            wait::at_most(CHECK_INTERVAL, changes.changed()).await;
         }
     }
 

@@ -354,6 +354,11 @@ impl Topology {
 }
 
 impl Exchanges {
+    /// Returns true if at most the bindings have changed since an `earlier` version.
+    pub(super) fn has_same_exchanges(&self, earlier: &Self) -> bool {
+        self.by_name.ptr_eq(&earlier.by_name)
+    }
+
     /// Returns an exchange, which can be a [predeclared](Exchange::predeclared) one.
     pub fn get(&self, name: &str) -> Option<Cow<'_, Exchange>> {
         match self.by_name.get(name) {

@@ -59,6 +59,7 @@ pub struct Node {
     duplicates: Duplicates,
     addresses: Addresses,
     state: watch::Sender<Arc<State>>,
+    access_changes: watch::Sender<()>,
     producer_ids: Mutex<Range<u64>>,
     is_closing: watch::Sender<bool>,
     directories: KnownDirectories,
@@ -156,6 +157,7 @@ impl Node {
             addresses: Addresses::default(),
             state: watch::Sender::new(Arc::new(State::starting_after(0))),
             producer_ids: Mutex::new(0..0),
+            access_changes: watch::Sender::new(()),
             is_closing: watch::Sender::new(false),
             directories: KnownDirectories::new(dir.clone()),
             outdated: watch::Sender::new(None),
@@ -264,6 +266,12 @@ impl Node {
         self.state.subscribe()
     }
 
+    /// Watches for the changes of the state that can end a client's permissions, or this cluster's
+    /// service. Each open stream waits for them, so other changes must not wake it.
+    pub fn watch_access(&self) -> watch::Receiver<()> {
+        self.access_changes.subscribe()
+    }
+
     /// Waits until this node has applied the metadata up to `index`.
     ///
     /// Cancel safe: changes nothing.
@@ -280,6 +288,7 @@ impl Node {
             match self.submit(Request::Read { beyond }).await {
                 Response::State(state) => {
                     beyond = state.applied_index();
+                    let has_same_access = state.has_same_access(&self.state());
                     self.state.send_modify(|known| {
                         // With the lock, so that a reader of the new state also finds the new
                         // number.
@@ -292,6 +301,9 @@ impl Node {
                         }
                         *known = state;
                     });
+                    if !has_same_access {
+                        self.access_changes.send_replace(());
+                    }
                 }
                 _ => tokio::time::sleep(std::time::Duration::from_millis(20)).await,
             }

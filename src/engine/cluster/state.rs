@@ -158,6 +158,22 @@ impl State {
         Some(logs)
     }
 
+    /// Returns true if every client that an `earlier` state admits is still admitted. May return
+    /// false although that is so.
+    pub(super) fn has_same_access(&self, earlier: &Self) -> bool {
+        let standing =
+            |pair: &Pair| (pair.role, pair.peer.is_some(), pair.takeovers, pair.is_restored);
+        // The permissions for a queue also apply to its own topics.
+        let owner = |state: &Self, id| state.topic(id)?.owner;
+        let is_unowned = |id: &Id| owner(self, *id).or(owner(earlier, *id)).is_none();
+        let changed = self.topics.changed_since(&earlier.topics);
+        self.users == earlier.users
+            && self.groups == earlier.groups
+            && self.exchanges.has_same_exchanges(&earlier.exchanges)
+            && standing(&self.pair) == standing(&earlier.pair)
+            && changed.is_some_and(|changed| changed.iter().all(is_unowned))
+    }
+
     fn has_same_nodes(&self, earlier: &Self) -> bool {
         self.nodes == earlier.nodes
             && (self.level, self.rebalance) == (earlier.level, earlier.rebalance)

@@ -579,3 +579,22 @@ fn only_the_logs_of_changed_topics_are_reconciled() {
     log.follow(register(node(3, 102), true)).unwrap();
     assert_eq!(log.0.changed_logs(&earlier, 6), None, "another node");
 }
+
+#[test]
+fn only_changes_that_can_end_a_call_wake_the_open_ones() {
+    let mut log = Log::of_nodes(&["", ""]);
+    let earlier = log.0.clone();
+    log.create(topic_id(1), "orders", &[&[1], &[2]]).unwrap();
+    log.0.pair.sync_count += 1;
+    assert!(log.0.has_same_access(&earlier));
+    let changes: [fn(&mut State); 3] = [
+        |state| state.pair.takeovers += 1,
+        |state| state.users = std::collections::BTreeMap::from([("shop".to_owned(), Default::default())]).into(),
+        |state| state.topics.get_mut(&topic_id(1)).unwrap().owner = Some(topic_id(9)),
+    ];
+    for change in changes {
+        let mut later = log.0.clone();
+        change(&mut later);
+        assert!(!later.has_same_access(&log.0));
+    }
+}
