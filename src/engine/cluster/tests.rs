@@ -589,7 +589,10 @@ fn only_changes_that_can_end_a_call_wake_the_open_ones() {
     assert!(log.0.has_same_access(&earlier));
     let changes: [fn(&mut State); 3] = [
         |state| state.pair.takeovers += 1,
-        |state| state.users = std::collections::BTreeMap::from([("shop".to_owned(), Default::default())]).into(),
+        |state| {
+            state.users =
+                std::collections::BTreeMap::from([("shop".to_owned(), Default::default())]).into()
+        },
         |state| state.topics.get_mut(&topic_id(1)).unwrap().owner = Some(topic_id(9)),
     ];
     for change in changes {
