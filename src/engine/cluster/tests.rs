@@ -591,7 +591,7 @@ fn only_changes_that_can_end_a_call_wake_the_open_ones() {
         |state| state.pair.takeovers += 1,
         |state| {
             state.users =
-                std::collections::BTreeMap::from([("shop".to_owned(), Default::default())]).into()
+                std::collections::BTreeMap::from([("shop".to_owned(), Default::default())]).into();
         },
         |state| state.topics.get_mut(&topic_id(1)).unwrap().owner = Some(topic_id(9)),
     ];
