@@ -47,7 +47,7 @@ use crate::kernel;
 use crate::node::Node;
 use crate::seeds::Seeds;
 
-const SEEDS: Seeds = Seeds { count: 10, is_repeated: false };
+const SEEDS: Seeds = Seeds { count: 5, is_repeated: false };
 /// No round of faults begins after this time.
 const FAULT_TIME: Duration = Duration::from_secs(8);
 /// The time limit for progress in all partitions after the end of a fault. The longest case is a

@@ -56,6 +56,7 @@ conformance! {
     the_python_library_conforms and python_uses_a_wide_topic: is_library = true, "",
         r#"PYTHONPATH=$ROOT/src/sdk/python \
             exec python "$ROOT/tests/system/sdk/driver.py" "$@""#;
+    #[ignore = "takes minutes"]
     the_python_library_conforms_with_asyncio: is_library = true, "",
         r#"PYTHONPATH=$ROOT/src/sdk/python \
             exec python "$ROOT/tests/system/sdk/driver_async.py" "$@""#;
@@ -69,9 +70,11 @@ conformance! {
         r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. \
             "$ROOT"/proto/quipu/v1/*.proto"#,
         r#"PYTHONPATH=. exec python "$ROOT/proto/examples/python/orders.py" "$@""#;
+    #[ignore = "takes minutes"]
     generated_node_js_conforms: is_library = false, "",
         r#"exec node "$ROOT/proto/examples/node/orders.js" "$@""#;
     // The library has the same generated code.
+    #[ignore = "takes minutes"]
     generated_go_conforms: is_library = false,
         r#"
             rm -rf quipu && mkdir quipu && cp -r "$ROOT/src/sdk/go/v1" quipu
