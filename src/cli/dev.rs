@@ -95,7 +95,7 @@ pub(super) fn run(args: &Args, output: &mut Output) -> anyhow::Result<ExitStatus
         std::thread::spawn(move || {
             // An error ends the input, too.
             drop(io::copy(&mut io::stdin(), &mut io::sink()));
-            shutdown.stop();
+            shutdown.drain();
         });
     }
     let data = DataRoot::open(args.data_dir.as_deref())?;
