@@ -514,7 +514,9 @@ impl fmt::Debug for Resolver {
 
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let mut names: Vec<_> = match hello.server_name() {
+        // grpc-js must send a name, so the TypeScript library sends this one for an IP address.
+        let server_name = hello.server_name().filter(|name| *name != "quipu.invalid");
+        let mut names: Vec<_> = match server_name {
             Some(name) => vec![name.to_owned()],
             None => self.addresses.iter().map(IpAddr::to_string).collect(),
         };
@@ -525,7 +527,7 @@ impl ResolvesServerCert for Resolver {
         if let Some(given) = given.find_map(|name| self.certificates.given_for(name)) {
             return Some(given);
         }
-        if hello.server_name().is_none() {
+        if server_name.is_none() {
             // Java sends no name that has no dot, such as `log-1`, but expects that name.
             names.extend(self.advertised_name.clone());
             names.push("localhost".to_owned());
