@@ -18,6 +18,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: azure/setup-helm@v4
       - run: bash deploy/release-portable "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v7

@@ -1,8 +1,8 @@
-//! The libraries for Python, Go and Rust, compared with Kafka's clients on the same nodes.
+//! The client libraries, compared with Kafka's clients on the same nodes.
 //!
-//! The drivers for Python and Go are in `drivers/libraries`. Each side has one producer without
-//! duplicates, and consumes as the only member of a new group. A consumer's time begins with its
-//! first record.
+//! The drivers for other languages than Rust are in `drivers/libraries`. Each side has one producer
+//! without duplicates, and consumes as the only member of a new group. A consumer's time begins
+//! with its first record.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -67,6 +67,23 @@ pub(crate) fn compare(board: &mut Scoreboard, directory: &BenchDirectory, runtim
         race(board, &bench.comparison("produce", 1.0), "produce", &mut drivers[..2], Some(produce));
         let consume: TimedLap<'_> = &mut || Some(runtime.block_on(rust.consume()));
         race(board, &bench.comparison("consume", 1.0), "consume", &mut drivers, Some(consume));
+    }
+}
+
+/// Compares the libraries that leave compression to the nodes.
+pub(crate) fn compare_thin(board: &mut Scoreboard, directory: &BenchDirectory, runtime: &Runtime) {
+    let drivers = installed("Kafka's clients", ["libraries/typescript", "libraries/java"]);
+    let Some([typescript, java]) = drivers else { return };
+    for load in LOADS.into_iter().filter(|load| !load.is_compressed) {
+        for (language, program, rival, target) in
+            [("typescript", &typescript, "confluent", 1.0), ("java", &java, "kafka", 0.8)]
+        {
+            let bench = Bench::start(runtime, directory.path(), language, load);
+            let mut drivers = [rival, "quipu"].map(|kind| (kind, bench.drive(program, kind)));
+            for command in ["produce", "consume"] {
+                race(board, &bench.comparison(command, target), command, &mut drivers, None);
+            }
+        }
     }
 }
 

@@ -84,6 +84,7 @@ const PARTS: [(&str, Part); 19] = [
     ("partitions", partition_counts),
     ("kafka-client", with_kafka_client),
     ("libraries", libraries::compare),
+    ("thin-libraries", libraries::compare_thin),
     ("conditional", conditional::compare),
     ("transactions", transactions),
     ("compaction", compaction),

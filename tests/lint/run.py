@@ -20,9 +20,10 @@ ROOT = Path(__file__).resolve().parents[2]
 TOOLS = ROOT / "target/tools"
 WORK = TOOLS / "lint"
 NODE_MODULES = TOOLS / "node/node_modules"
+TSC = NODE_MODULES / "@typescript/native/bin/tsc"
 CONFIGS = Path("tests/lint")
 PYTHON_LIBRARY = Path("src/sdk/python")
-GO_EXAMPLE = Path("proto/examples/go")
+TYPESCRIPT_LIBRARY = Path("src/sdk/typescript")
 
 # The endings of file names for each kind. Scripts without an ending are known by their first line.
 ENDINGS = {
@@ -42,7 +43,7 @@ ENDINGS = {
 }
 INTERPRETERS = {"bash": "shell", "node": "javascript", "python3": "python", "sh": "shell"}
 # The inputs of the fuzzers, and code that `src/sdk/generate --check` compares with its own output.
-GENERATED = ("tests/fuzz/corpus/", "src/sdk/python/quipu/v1/")
+GENERATED = ("tests/fuzz/corpus/", "src/sdk/python/quipu/v1/", "src/sdk/typescript/v1/")
 
 type Files = list[Path]
 
@@ -109,7 +110,9 @@ def eslint(files: Files) -> bool:
 
 def tsc(files: Files) -> bool:
     exempt = {str(file) for file in read_exemptions().get("tsc", [])}
-    passed = True
+    # The library has stricter options of its own.
+    passed = run(TSC, "--project", TYPESCRIPT_LIBRARY, "--noEmit")
+    files = [file for file in files if not file.is_relative_to(TYPESCRIPT_LIBRARY)]
     for is_browser, group in grouped(files, lambda file: file.is_relative_to("src")):
         runtime = {"lib": ["esnext", "dom"], "types": []} if is_browser else {}
         project = {
@@ -118,13 +121,7 @@ def tsc(files: Files) -> bool:
             "files": [str(ROOT / file) for file in group],
         }
         (WORK / "tsconfig.json").write_text(json.dumps(project))
-        command = [
-            NODE_MODULES / "@typescript/native/bin/tsc",
-            "--project",
-            WORK,
-            "--pretty",
-            "false",
-        ]
+        command: list[str | Path] = [TSC, "--project", WORK, "--pretty", "false"]
         result = subprocess.run(command, stdout=subprocess.PIPE, text=True)
         # tsc also checks the exempt files that the others import.
         errors = re.findall(r"^\S.*(?:\n .*)*", result.stdout, re.MULTILINE)
@@ -161,24 +158,9 @@ def go_vet(files: Files) -> bool:
             # Each of these files is a whole program. tests/tools/go.mod has their dependencies.
             for file in group:
                 passed &= run("go", "vet", "-C", "tests/tools", ROOT / file)
-        elif module == GO_EXAMPLE:
-            passed &= run("go", "vet", "-C", complete_go_example(), "-mod=mod", "./...")
         else:
             passed &= run("go", "vet", "-C", module, "./...")
     return passed
-
-
-def complete_go_example() -> Path:
-    """Returns a copy of the example with the generated code, which its users create themselves."""
-    copy = WORK / "orders"
-    if copy.exists():
-        shutil.rmtree(copy)
-    GO_EXAMPLE.copy(copy)
-    shutil.copytree("src/sdk/go/v1", copy / "quipu/v1")
-    for name in ("go.mod", "go.sum"):
-        text = Path("src/sdk/go", name).read_text()
-        (copy / name).write_text(text.replace("module quipu", "module orders"))
-    return copy
 
 
 def checkstyle(files: Files) -> bool:

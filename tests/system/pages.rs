@@ -51,6 +51,9 @@ pages! {
     exchanges: "src/docs/concepts/exchanges.md",
     python: "src/docs/clients/python.md",
     go: "src/docs/clients/go.md",
+    typescript: "src/docs/clients/typescript.md",
+    #[ignore = "builds the library once more"]
+    java: "src/docs/clients/java.md",
     grpc: "src/docs/clients/grpc.md",
     #[ignore = "builds the client and its dependencies once more"]
     rust: "src/docs/clients/rust.md",

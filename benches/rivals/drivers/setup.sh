@@ -56,6 +56,22 @@ POM
 
 (fetch_kafka) || echo "Kafka could not be fetched: the benches go on without it" >&2
 
+# Needs the builds of both libraries, which `bash tests/run libraries` makes, and Kafka's jars.
+build_thin_drivers() {
+    local built=$PWD/target/peers/libraries source=$PWD/benches/rivals/drivers/libraries
+    local path=$built:$PWD/src/sdk/java/target/classes:$PWD/src/sdk/java/target/dependency/*
+    path+=:$(echo "$PWD"/target/peers/kafka/libs/kafka-clients-*.jar)
+    npm install --silent --prefix "$built" @confluentinc/kafka-javascript@1.11.1 || return
+    javac -d "$built" -cp "$path" "$source/Driver.java" || return
+    printf '#!/bin/sh\nNODE_PATH=%q exec node %q "$@"\n' \
+        "$built/node_modules" "$source/driver.ts" >"$built/typescript"
+    printf '#!/bin/sh\nexec java -cp %q Driver "$@"\n' "$path" >"$built/java"
+    chmod +x "$built"/{typescript,java}
+}
+
+build_thin_drivers ||
+    echo "the drivers for TypeScript and Java could not be built: the benches go on without them" >&2
+
 # The server, the command line and the checker are one program, in the tools' package.
 fetch_redis() {
     command -v apt-get && command -v dpkg || return

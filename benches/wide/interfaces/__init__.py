@@ -4,13 +4,15 @@ Such a function, which may be asynchronous, takes a `Trial`, connects, and does 
 `trial.timed()`. If it reads records, it returns their number.
 """
 
-from . import aio, amqp, aws, cli, go, http, kafka, stubs, threads, webhook
+from . import aio, amqp, aws, cli, drivers, http, kafka, stubs, threads, webhook
 
 INTERFACES = {
     "CLI": cli,
     "Python": threads,
     "asyncio": aio,
-    "Go": go,
+    "Go": drivers.GO,
+    "TypeScript": drivers.TYPESCRIPT,
+    "Java": drivers.JAVA,
     "gRPC": stubs,
     "HTTP": http,
     "Kafka": kafka,

@@ -1,7 +1,4 @@
-// The driver does one operation of the wide benchmark with the Go library.
-//
-// It connects, prints "ready", and waits for a line of input. Then it does the work, prints the
-// number of records or an error, and waits again, so that go.py can read its clock.
+// The driver does one operation of the wide benchmark with the Go library. See drivers.py.
 package main
 
 import (

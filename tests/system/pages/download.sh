@@ -28,6 +28,13 @@ python_packages() {
     cp requirements.txt "$TOOLS/pages-python/installed"
 }
 
+# Fills npm's cache with what the installation of the packed library asks for.
+node_packages() {
+    npm pack --silent --ignore-scripts --pack-destination "$TOOLS" ../../../src/sdk/typescript
+    rm -rf "$TOOLS/pages-node"
+    npm install --silent --prefix "$TOOLS/pages-node" --ignore-scripts "$TOOLS"/quipu-*.tgz
+}
+
 mdbook() {
     micromamba create --quiet --yes --prefix "$TOOLS/mdbook" --channel conda-forge \
         mdbook=0.5.2 mdbook-mermaid=0.17.0
@@ -39,4 +46,5 @@ kubernetes) bash kubernetes.sh install ;;
 schemas) lock; registry; python_packages ;;
 site) mdbook ;;
 tracing) lock; python_packages ;;
+typescript) node_packages ;;
 esac

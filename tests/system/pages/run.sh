@@ -20,10 +20,12 @@ if [[ $$ != 1 ]]; then
             GOMODCACHE="$(go env GOMODCACHE)" GOCACHE="$(go env GOCACHE)"
         )
     }
+    [[ $2 != */typescript.md ]] || npm_cache=$(npm config get cache)
     [[ $(id -u) == 0 ]] || as_root=--map-root-user
     exec env --ignore-environment ROOT="$ROOT" PATH="$ROOT/target/tools/python/bin:$PATH" \
         LANG=C.UTF-8 CARGO_HOME="${CARGO_HOME:-$HOME/.cargo}" \
         RUSTUP_HOME="${RUSTUP_HOME:-$HOME/.rustup}" "${go_settings[@]}" \
+        npm_config_cache="${npm_cache:-}" npm_config_offline=true MAVEN_FILES="$HOME/.m2" \
         unshare ${as_root:-} --net --mount --pid --fork --kill-child --mount-proc \
         bash "$0" "$(realpath "$1")" "$2" 2>&1
 fi
@@ -92,7 +94,7 @@ while IFS= read -r -u 9 line; do
     console:*) if [[ $command == *\\ ]]; then command+=$'\n'$line; else expected+=("$line"); fi ;;
     *)
         if [[ ! $file ]]; then
-            [[ $line =~ ^(#|//)\ ([a-z/_]+\.[a-z]+)$ ]] ||
+            [[ $line =~ ^(#|//|\<!--)\ ([A-Za-z/_.]+\.[a-z]+)(\ --\>)?$ ]] ||
                 fail "a program must begin with its file name: $line"
             file=${BASH_REMATCH[2]}
         fi

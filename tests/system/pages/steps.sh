@@ -53,6 +53,11 @@ fill() {
 
 has_record() { quipu consume orders --until-end --timeout 5s | grep "$1"; }
 install_library() { PYTHONPATH+=:$ROOT/src/sdk/python; }
+# Other tests use the build of a library, so a page builds a copy: `copy_library NAME`.
+copy_library() {
+    rm src/sdk
+    (cd "$ROOT" && git ls-files -z "src/sdk/$1" | xargs -0 cp --parents --target-directory ~/quipu)
+}
 install_packages() { PYTHONPATH+=:$ROOT/target/tools/pages-python; }
 
 # Starts a node with users, creates a topic, and selects the context of an administrator:
@@ -136,6 +141,7 @@ prepare() {
         }
         ;;
     rust) cd "$ROOT" && export CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=$ROOT/target/tmp/pages ;;
+    typescript) copy_library typescript ;;
     patterns) install_library; serve 1; ready 1 ;;
     security) install_library ;;
     testing) install_library; SOURCE=$ROOT; export PYTEST_PLUGINS=quipu.testing.fixtures ;;

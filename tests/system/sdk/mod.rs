@@ -1,4 +1,4 @@
-//! The client libraries in `src/sdk`, and the programs with generated code in `proto/examples`.
+//! The client libraries in `src/sdk`, and the program with generated code in `proto/examples`.
 
 mod conformance;
 
@@ -7,24 +7,26 @@ use std::time::Duration;
 use quipu_testing::tls::files;
 use quipu_testing::{Servers, temp_dir};
 
-use self::conformance::Program;
+use self::conformance::{Program, Tasks};
 use crate::programs::{expect_success, shell};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 /// Go compiles its gRPC library first, while other tests run.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(900);
 
-async fn build(
-    directory: &'static str,
-    script: &str,
-    run: &'static str,
-    is_library: bool,
-) -> Program {
+pub(crate) const RUN_TYPESCRIPT: &str = r#"exec node "$ROOT/tests/system/sdk/driver.ts" "$@""#;
+pub(crate) const BUILD_JAVA: &str = r#"
+    ln --symbolic --force "$ROOT"/src/sdk/java/target/{quipu-*.jar,dependency/*.jar} .
+    javac -d . -cp './*' "$ROOT/tests/system/sdk/Driver.java""#;
+pub(crate) const RUN_JAVA: &str =
+    r#"exec java -Xmx256m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp '.:./*' Driver "$@""#;
+
+async fn build(directory: &'static str, script: &str, run: &'static str, tasks: Tasks) -> Program {
     let built = shell(directory, script, BUILD_TIMEOUT, |shell| {
         shell.env("ROOT", ROOT);
     });
     expect_success("the build", &built.await);
-    Program { directory, run, is_library }
+    Program { directory, run, tasks }
 }
 
 /// Defines the tests for each program: its commands to build and to run, which find the project in
@@ -32,65 +34,46 @@ async fn build(
 macro_rules! conformance {
     ($(
         $(#[$attribute:meta])*
-        $name:ident $(and $wide:ident)?: is_library = $is_library:literal,
-        $build:literal, $run:literal;
+        $name:ident $(and $wide:ident)?: $tasks:ident,
+        $build:expr, $run:expr;
     )*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         $(#[$attribute])*
         async fn $name() {
             let directory = concat!("sdk/", stringify!($name));
-            conformance::check(build(directory, $build, $run, $is_library).await).await;
+            conformance::check(build(directory, $build, $run, Tasks::$tasks).await).await;
         }
         $(
             #[tokio::test(flavor = "multi_thread")]
             #[ignore = "takes minutes"]
             async fn $wide() {
-                let program = build(concat!("sdk/", stringify!($wide)), $build, $run, true).await;
-                conformance::wide::check(program).await;
+                let directory = concat!("sdk/", stringify!($wide));
+                conformance::wide::check(build(directory, $build, $run, Tasks::$tasks).await).await;
             }
         )?
     )*};
 }
 
 conformance! {
-    the_python_library_conforms and python_uses_a_wide_topic: is_library = true, "",
+    the_python_library_conforms and python_uses_a_wide_topic: All, "",
         r#"PYTHONPATH=$ROOT/src/sdk/python \
             exec python "$ROOT/tests/system/sdk/driver.py" "$@""#;
     #[ignore = "takes minutes"]
-    the_python_library_conforms_with_asyncio: is_library = true, "",
+    the_python_library_conforms_with_asyncio: All, "",
         r#"PYTHONPATH=$ROOT/src/sdk/python \
             exec python "$ROOT/tests/system/sdk/driver_async.py" "$@""#;
-    the_go_library_conforms and go_uses_a_wide_topic: is_library = true,
+    the_go_library_conforms and go_uses_a_wide_topic: All,
         r#"go build -C "$ROOT/src/sdk/go" -race -o "$BUILD/driver" \
             "$ROOT/tests/system/sdk/driver.go""#,
         r#"GORACE=halt_on_error=1 exec ./driver "$@""#;
-    the_rust_library_conforms and rust_uses_a_wide_topic: is_library = true, "",
+    the_rust_library_conforms and rust_uses_a_wide_topic: All, "",
         r#"exec "$(dirname "$SERVER_PROGRAM")/examples/driver" "$@""#;
-    generated_python_conforms: is_library = false,
+    the_typescript_library_conforms and typescript_uses_a_wide_topic: Thin, "", RUN_TYPESCRIPT;
+    the_java_library_conforms and java_uses_a_wide_topic: Thin, BUILD_JAVA, RUN_JAVA;
+    generated_python_conforms: Generated,
         r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. \
             "$ROOT"/proto/quipu/v1/*.proto"#,
         r#"PYTHONPATH=. exec python "$ROOT/proto/examples/python/orders.py" "$@""#;
-    #[ignore = "takes minutes"]
-    generated_node_js_conforms: is_library = false, "",
-        r#"exec node "$ROOT/proto/examples/node/orders.js" "$@""#;
-    // The library has the same generated code.
-    #[ignore = "takes minutes"]
-    generated_go_conforms: is_library = false,
-        r#"
-            rm -rf quipu && mkdir quipu && cp -r "$ROOT/src/sdk/go/v1" quipu
-            cp "$ROOT"/proto/examples/go/* .
-            go mod tidy
-            go build -o orders .
-        "#,
-        r#"exec ./orders "$@""#;
-    #[ignore = "needs Java and Maven"]
-    generated_java_conforms: is_library = false,
-        r#"
-            cp -r "$ROOT"/proto/examples/java/. .
-            mvn --quiet --batch-mode compile dependency:copy-dependencies -Dprotos="$ROOT/proto"
-        "#,
-        r#"exec java -XX:TieredStopAtLevel=1 \
-            -cp 'target/classes:target/dependency/*' orders.Orders "$@""#;
 }
 
 /// Runs the tests of a library against three nodes, which have TLS and users.
@@ -121,4 +104,15 @@ async fn the_python_library_passes_its_own_tests() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_go_library_passes_its_own_tests() {
     run_own_tests(r#"go test -C "$ROOT/src/sdk/go" -race -count=1 ./..."#).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_typescript_library_passes_its_own_tests() {
+    run_own_tests(r#"npm test --prefix "$ROOT/src/sdk/typescript""#).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_java_library_passes_its_own_tests() {
+    // Without the earlier phases, Maven replaces no jar that other tests are running.
+    run_own_tests(r#"mvn --quiet --batch-mode --file "$ROOT/src/sdk/java" surefire:test"#).await;
 }

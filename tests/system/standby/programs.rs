@@ -3,6 +3,8 @@
 //! Each program sends numbered messages and receives them again. It prints `sent NAME-NUMBER` after
 //! an acknowledgement, and `got NAME-NUMBER` for each delivery.
 
+use crate::sdk::{BUILD_JAVA, RUN_JAVA, RUN_TYPESCRIPT};
+
 /// A client, with its scripts to build and to run it.
 #[derive(Clone, Copy)]
 pub(super) struct Program {
@@ -47,7 +49,7 @@ pub(super) const CONFLUENT_ONCE: Program = python("confluent_once", Kind::Transf
 pub(super) const KAFKAJS: Program = node("kafkajs");
 
 /// The clients of all protocols that need no long build.
-pub(super) const USUAL: [Program; 9] = [
+pub(super) const USUAL: [Program; 11] = [
     Program {
         name: "rust",
         build: "",
@@ -66,6 +68,8 @@ pub(super) const USUAL: [Program; 9] = [
         run: r#"exec ./driver "$@""#,
         kind: Kind::Library,
     },
+    Program { name: "typescript", build: "", run: RUN_TYPESCRIPT, kind: Kind::Library },
+    Program { name: "java_library", build: BUILD_JAVA, run: RUN_JAVA, kind: Kind::Library },
     go("franz"),
     CONFLUENT,
     CONFLUENT_ONCE,

@@ -13,10 +13,13 @@ pub(super) const IMPATIENT: &str = "impatient";
 
 impl Test {
     pub(super) async fn check_consumers_of_library(&self) {
-        self.a_slow_sink_gets_full_batches().await;
-        self.manual_commits_survive_rebalances().await;
         self.a_deployment_adds_and_removes_a_topic().await;
         self.a_thawed_member_stops_if_its_group_was_created_again().await;
+    }
+
+    pub(super) async fn check_batches_and_manual_commits(&self) {
+        self.a_slow_sink_gets_full_batches().await;
+        self.manual_commits_survive_rebalances().await;
     }
 
     pub(super) async fn records_are_written_back_unchanged(&self) {
@@ -64,13 +67,13 @@ impl Test {
         self.expect_each_record_once_in_order("manual", BACKLOG);
     }
 
-    /// Continues with the group `manual`, which has finished the backlog.
+    /// Continues with the group `calm`, which has finished the backlog.
     async fn a_deployment_adds_and_removes_a_topic(&self) {
         self.cluster.create("refunds", 4, 3).await;
-        let old = self.start("deployed", &["consume", "manual", "old", "0"]);
-        let new = self.start("deployed", &["consume", "manual", "new", "0", "refunds"]);
+        let old = self.start("deployed", &["consume", "calm", "old", "0"]);
+        let new = self.start("deployed", &["consume", "calm", "new", "0", "refunds"]);
         wait_for("both versions", async || {
-            self.client.describe_group("manual").await.unwrap().members.len() == 2
+            self.client.describe_group("calm").await.unwrap().members.len() == 2
         })
         .await;
         for partition in 0..4 {
@@ -79,9 +82,9 @@ impl Test {
                 .await
                 .unwrap();
         }
-        self.wait_for_commits("manual").await;
+        self.wait_for_commits("calm").await;
         let remove =
-            UnsubscribeRequest { group: "manual".into(), topic: "refunds".into(), force: false };
+            UnsubscribeRequest { group: "calm".into(), topic: "refunds".into(), force: false };
         self.client.call(remove.clone()).await.unwrap_err();
         leave(new).await;
         assert_eq!(self.client.call(remove).await.unwrap().group.unwrap().topics, ["orders"]);

@@ -18,9 +18,10 @@
 //!   after catching up from the text of its last position. The first append requires a new key.
 //! * `copy FROM TO` sends each record of a topic twice, with its offset as the message id.
 //!
-//! Generated clients have only the first two tasks. Each loop ends after SIGTERM. All members of a
-//! group append to one file, so its lines have the order in which the records were processed. The
-//! programs connect to host names with TLS, as a user without administrative rights.
+//! [`Tasks`] says which of them a program has, and the test omits the others. Each loop ends after
+//! SIGTERM. All members of a group append to one file, so its lines have the order in which the
+//! records were processed. The programs connect to host names with TLS, as a user without
+//! administrative rights.
 
 mod disconnects;
 mod libraries;
@@ -60,24 +61,43 @@ pub(super) struct Program {
     pub directory: &'static str,
     /// The script that starts the program.
     pub run: &'static str,
-    pub is_library: bool,
+    pub tasks: Tasks,
+}
+
+/// The tasks of a program. Each set includes the earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tasks {
+    /// `produce` and `consume`.
+    Generated,
+    /// Also `follow`, `work`, `count` and `copy`.
+    Thin,
+    All,
+}
+
+impl Program {
+    fn is_library(self) -> bool {
+        self.tasks >= Tasks::Thin
+    }
 }
 
 pub(super) async fn check(program: Program) {
     tls::require();
     lost_response::check(program).await;
     // A library would connect to the advertised address, past the proxy.
-    if !program.is_library {
+    if !program.is_library() {
         disconnects::check(program).await;
     } else {
         slow_network::check(program).await;
     }
     let mut test = Test::start_on(program, Cluster::new(3)).await;
     test.members_come_and_go_during_a_backlog().await;
-    if program.is_library {
+    if program.is_library() {
         test.check_consumers_of_library().await;
-        test.a_sink_with_its_own_offsets_stores_each_record_once().await;
         test.records_are_written_back_unchanged().await;
+    }
+    if program.tasks == Tasks::All {
+        test.check_batches_and_manual_commits().await;
+        test.a_sink_with_its_own_offsets_stores_each_record_once().await;
     }
     test.client.delete_group("calm", false).await.unwrap();
     test.a_topic_is_created_again().await;
@@ -117,7 +137,7 @@ impl Test {
 
     /// A reader must not continue at its old offsets in the new topic.
     async fn a_topic_is_created_again(&self) {
-        let follower = self.program.is_library.then(|| self.start("outdated", &["follow"]));
+        let follower = self.program.is_library().then(|| self.start("outdated", &["follow"]));
         if let Some(follower) = &follower {
             self.wait_for_records("outdated", BACKLOG).await;
             follower.signal(Signal::STOP);
@@ -179,14 +199,14 @@ impl Test {
             self.cluster.wait_until_healthy().await;
         }
         members[0] = self.start_member("stormy", "g");
-        if self.program.is_library {
+        if self.program.is_library() {
             // The former processes are killed, maybe during a transaction.
             others.splice(1.., self.start_copiers());
         }
         for id in 1..=3 {
             self.cluster.node(id).kill();
             self.wait_for_members(&["f", "g"]).await;
-            if self.program.is_library {
+            if self.program.is_library() {
                 self.wait_for_progress("followed", "follower").await;
             }
             self.cluster.node(id).start();
@@ -199,7 +219,7 @@ impl Test {
         let processed: BTreeSet<_> =
             self.processed("stormy").into_iter().map(|it| it.value).collect();
         assert_eq!(processed, sent.iter().map(|(_, value)| value.clone()).collect());
-        if self.program.is_library {
+        if self.program.is_library() {
             self.check_tasks_of_libraries(&sent).await;
         }
         for process in members.iter_mut().chain(&mut others) {
@@ -211,10 +231,10 @@ impl Test {
     }
 
     async fn start_tasks_of_libraries(&self) -> Vec<Process> {
-        if !self.program.is_library {
+        if !self.program.is_library() {
             return Vec::new();
         }
-        for (name, mode) in [("transformed", GroupMode::Ordered), ("worked", GroupMode::Queue)] {
+        for &(_, name, mode) in self.copiers() {
             self.cluster.create(name, PARTITIONS, 3).await;
             self.create_group(name, mode).await;
         }
@@ -225,15 +245,19 @@ impl Test {
         processes
     }
 
-    fn start_copiers(&self) -> [Process; 4] {
-        let counter = ["count", "counted"].as_slice();
-        [
-            &["transform", "transformed", "transformed"],
-            &["work", "worked", "worked"],
-            counter,
-            counter,
-        ]
-        .map(|arguments| self.start(arguments[1], arguments))
+    /// Returns each task that copies the topic, the name of its group and output, and their mode.
+    fn copiers(&self) -> &'static [(&'static str, &'static str, GroupMode)] {
+        const COPIERS: &[(&str, &str, GroupMode)] = &[
+            ("work", "worked", GroupMode::Queue),
+            ("transform", "transformed", GroupMode::Ordered),
+        ];
+        if self.program.tasks == Tasks::All { COPIERS } else { &COPIERS[..1] }
+    }
+
+    fn start_copiers(&self) -> Vec<Process> {
+        let copiers = self.copiers().iter();
+        let copiers = copiers.map(|&(task, name, _)| self.start(name, &[task, name, name]));
+        copiers.chain([(); 2].map(|()| self.start("counted", &["count", "counted"]))).collect()
     }
 
     async fn check_tasks_of_libraries(&self, sent: &[(String, String)]) {
@@ -244,7 +268,7 @@ impl Test {
         self.expect_each_record_once_in_order("followed", sent.len());
         let mut expected: Vec<_> = sent.iter().map(|(_, value)| value.clone()).collect();
         expected.sort();
-        for name in ["transformed", "worked"] {
+        for &(_, name, _) in self.copiers() {
             self.wait_for_commits(name).await;
             let mut copied: Vec<_> =
                 self.read(name).await.into_iter().map(|(_, value)| value).collect();

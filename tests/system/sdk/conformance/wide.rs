@@ -5,7 +5,7 @@ use std::io::Write as _;
 use quipu::proto::v1::GroupMode;
 use quipu_testing::{Cluster, tls};
 
-use super::{Program, TOPIC, Test, leave, wait_for_success};
+use super::{Program, TOPIC, Tasks, Test, leave, wait_for_success};
 
 const PARTITIONS: u32 = 1_200;
 const RECORDS: usize = 6_000;
@@ -26,12 +26,10 @@ pub(in crate::sdk) async fn check(program: Program) {
     test.wait_for_records("followed", RECORDS).await;
     leave(follower).await;
     test.expect_each_record_once_in_order("followed", RECORDS);
-    for task in [
-        ["consume", "consumed", "a", "0"].as_slice(),
-        &["sink", "sunk"],
-        &["transform", "transformed", "transformed"],
-        &["work", "worked", "worked"],
-    ] {
+    let mut tasks = vec![vec!["consume", "consumed", "a", "0"]];
+    tasks.extend((program.tasks == Tasks::All).then(|| vec!["sink", "sunk"]));
+    tasks.extend(test.copiers().iter().map(|&(task, name, _)| vec![task, name, name]));
+    for task in &tasks {
         let group = task[1];
         let copies = task.len() == 3;
         if copies {
