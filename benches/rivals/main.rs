@@ -68,7 +68,7 @@ const MANY_KEPT_BYTES: usize = 1 << 20;
 /// Measures a part of the bench.
 type Part = fn(&mut Scoreboard, &BenchDirectory, &Runtime);
 
-const PARTS: [(&str, Part); 19] = [
+const PARTS: [(&str, Part); 20] = [
     ("defaults", defaults::with_events),
     ("logs", defaults::with_logs),
     ("random", defaults::with_random_bytes),
