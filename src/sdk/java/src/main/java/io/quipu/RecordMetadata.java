@@ -1,0 +1,4 @@
+package io.quipu;
+
+/** The place at which a record is stored. */
+public record RecordMetadata(int partition, long offset) {}
