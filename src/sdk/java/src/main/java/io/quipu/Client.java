@@ -10,8 +10,6 @@ import java.util.function.Supplier;
 
 /** A connection to a cluster. One client serves all threads of a program. */
 public final class Client implements AutoCloseable {
-  private static final long CONNECT_TIMEOUT_MS = 10_000;
-
   private final Connection connection;
   private final Session session;
   private final Object closing = new Object();
@@ -94,7 +92,7 @@ public final class Client implements AutoCloseable {
     /**
      * Connects to the cluster.
      *
-     * @throws QuipuException.Unavailable if no node answers within 10 seconds
+     * @throws QuipuException.Unavailable if no node answers during 10 seconds of retries
      */
     public Client connect() {
       Login login = allowsTls ? new Login(ca, token, supplier, certificate, key) : Login.NONE;
@@ -107,7 +105,7 @@ public final class Client implements AutoCloseable {
   Client(Settings settings) {
     connection = new Connection(settings);
     try {
-      connection.discover(Math.min(settings.timeoutMs(), CONNECT_TIMEOUT_MS));
+      connection.connect();
     } catch (QuipuException e) {
       connection.closed.cancel(null);
       throw e;

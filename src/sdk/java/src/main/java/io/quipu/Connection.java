@@ -21,6 +21,7 @@ import java.util.concurrent.Executor;
 final class Connection extends Channel {
   /** The time for which something that stops still waits for the cluster. */
   static final long STOP_TIMEOUT_MS = 10_000;
+  private static final long CONNECT_TIMEOUT_MS = 10_000;
   /** The limit of one attempt. A node waits for a new leader until then. */
   private static final long ATTEMPT_TIMEOUT_MS = 15_000;
   /** The slowest network for which that limit is extended. */
@@ -134,7 +135,18 @@ final class Connection extends Channel {
     return settings.addresses().getFirst();
   }
 
-  /** Checks that the cluster accepts the client, and learns the addresses of its nodes. */
+  /** Checks that the cluster accepts the client. */
+  void connect() {
+    try {
+      // The first search loads gRPC and TLS, which must not count towards the shorter limit.
+      nodes.link(settings.timeoutMs(), closed);
+    } catch (QuipuException e) {
+      if (!e.isTemporary()) throw e;
+      discover(Math.min(settings.timeoutMs(), CONNECT_TIMEOUT_MS));
+    }
+  }
+
+  /** Learns the addresses of the nodes. */
   void discover(long timeoutMs) {
     var request = GetTopologyRequest.getDefaultInstance();
     nodes.noteTopology(call(ClusterServiceGrpc.getGetTopologyMethod(), request, timeoutMs, closed));

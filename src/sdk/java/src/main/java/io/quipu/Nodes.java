@@ -22,6 +22,8 @@ import java.util.concurrent.CompletableFuture;
  */
 final class Nodes {
   private static final long ASK_TIMEOUT_MS = 3_000;
+  /** A new JVM with a share of a core needs seconds for its first handshake. */
+  private static final long FIRST_ASK_TIMEOUT_MS = 10_000;
   /** The time by which the other nodes are asked before the one that has failed. */
   private static final long HEAD_START_MS = 250;
 
@@ -118,7 +120,8 @@ final class Nodes {
     try {
       var method = ClusterServiceGrpc.getGetTopologyMethod();
       var request = GetTopologyRequest.getDefaultInstance();
-      return new Answer(link, link.unary(method, request, token, ASK_TIMEOUT_MS, signal));
+      long timeoutMs = hasConnected() ? ASK_TIMEOUT_MS : FIRST_ASK_TIMEOUT_MS;
+      return new Answer(link, link.unary(method, request, token, timeoutMs, signal));
     } catch (QuipuException e) {
       link.close();
       if (!e.isTemporary() || !e.reason().isEmpty()) throw e;
