@@ -35,6 +35,11 @@ node_packages() {
     npm install --silent --prefix "$TOOLS/pages-node" --ignore-scripts "$TOOLS"/quipu-*.tgz
 }
 
+# Fills Maven's repository with the plugin that installs the library.
+maven_plugins() {
+    mvn --quiet --batch-mode --file ../../../src/sdk/java dependency:resolve-plugins
+}
+
 mdbook() {
     micromamba create --quiet --yes --prefix "$TOOLS/mdbook" --channel conda-forge \
         mdbook=0.5.2 mdbook-mermaid=0.17.0
@@ -42,6 +47,7 @@ mdbook() {
 
 case $(basename "$1" .md) in
 from-kafka | kafka-connect) lock; kafka ;;
+java) maven_plugins ;;
 kubernetes) bash kubernetes.sh install ;;
 schemas) lock; registry; python_packages ;;
 site) mdbook ;;

@@ -142,6 +142,14 @@ prepare() {
         ;;
     rust) cd "$ROOT" && export CARGO_NET_OFFLINE=true CARGO_TARGET_DIR=$ROOT/target/tmp/pages ;;
     typescript) copy_library typescript ;;
+    java)
+        copy_library java
+        # Maven may add the library to its repository, but only for this page.
+        mkdir -p ~/.m2 /run/maven/{upper,work}
+        mount -t overlay none ~/.m2 \
+            -o "lowerdir=$MAVEN_FILES,upperdir=/run/maven/upper,workdir=/run/maven/work"
+        export MAVEN_ARGS="--offline -Dmaven.repo.local=$HOME/.m2/repository"
+        ;;
     patterns) install_library; serve 1; ready 1 ;;
     security) install_library ;;
     testing) install_library; SOURCE=$ROOT; export PYTEST_PLUGINS=quipu.testing.fixtures ;;
