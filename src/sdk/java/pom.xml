@@ -110,6 +110,7 @@
       </plugin>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
+        <version>3.16.0</version>
         <configuration>
           <compilerArgs>
             <!-- The generated code fails these two checks. Checkstyle finds our fall-throughs. -->
