@@ -5,6 +5,8 @@ import type { DescMessage, MessageInitShape, MessageShape } from '@bufbuild/prot
 import { MethodOptions_IdempotencyLevel as Idempotency } from '@bufbuild/protobuf/wkt'
 
 import { ClusterService } from '../v1/cluster_pb.js'
+import { type InitProducerRequestSchema, type InitProducerResponse } from '../v1/log_pb.js'
+import { LogService } from '../v1/log_pb.js'
 import type { Method, Stream, Transport } from './channel.ts'
 import { isNotStored, messageOf, reasonOf } from './errors.ts'
 import { ClosedError, NotFoundError, OutcomeUnknownError } from './errors.ts'
@@ -64,7 +66,9 @@ export class Connection {
   ): Promise<MessageShape<O>> {
     const deadline = performance.now() + (options.timeoutMs ?? this.settings.timeoutMs)
     const signal = either(this.closed, options.signal)
-    const { isRepeatable = method.idempotency !== Idempotency.IDEMPOTENCY_UNKNOWN } = options
+    // A repeated Receive would lease further jobs, unless its caller counts the repetitions.
+    const isSafe = method.idempotency !== Idempotency.IDEMPOTENCY_UNKNOWN
+    const { isRepeatable = isSafe && method.name !== 'Receive' } = options
     const retries = this.retries(method.name)
     let mayBeDone = false
     let last: QuipuError | undefined
@@ -145,6 +149,18 @@ export class Connection {
     this.#nodes.noteTopology(await this.call(ClusterService.method.getTopology, {}, options))
   }
 
+  /** Begins a producer or its next epoch. Whatever the error, no record has been sent. */
+  async initProducer(
+    request: MessageInitShape<typeof InitProducerRequestSchema>,
+    options?: CallOptions,
+  ): Promise<InitProducerResponse> {
+    try {
+      return await this.call(LogService.method.initProducer, request, options)
+    } catch (cause) {
+      throw cause instanceof OutcomeUnknownError ? new UnavailableError(cause.message) : cause
+    }
+  }
+
   async layoutOf(topic: string, options?: CallOptions): Promise<Layout> {
     const request = { topics: [topic] }
     const [found] = (await this.call(ClusterService.method.getTopology, request, options)).topics
@@ -155,7 +171,7 @@ export class Connection {
 
   close(): void {
     this.#closing.abort(new ClosedError('the client is closed'))
-    this.#nodes.disconnect()
+    this.#nodes.close()
   }
 
   async #prepare(timeoutMs: number, signal: AbortSignal): Promise<[Transport, string | undefined]> {

@@ -20,6 +20,8 @@ import { Changes, within } from './waiting.ts'
 const TICK_MS = 100
 /** Lets the node notice a processing timeout first, because it then reassigns the partitions. */
 const HANG_GRACE_MS = 1_000
+/** The time after a join for which a member that leaves waits for its partitions, to commit. */
+const RESUME_WAIT_MS = 3_000
 
 type ConsumeStream = Stream<typeof ConsumeRequestSchema, typeof ConsumeResponseSchema>
 
@@ -30,7 +32,8 @@ interface Partition {
   processed: bigint
   /** The last commit on the present stream. */
   committed: bigint
-  isRevoked: boolean
+  isRevoked?: boolean
+  hasProgress?: boolean
 }
 
 /** A message of the node. The application has taken its records before `next`. */
@@ -47,7 +50,8 @@ export class Member implements AsyncDisposable {
   readonly changes = new Changes()
   readonly #connection: Connection
   readonly #join: ConsumeJoin
-  readonly #leaving = new AbortController()
+  /** Is aborted when a member that leaves no longer tries to commit. */
+  readonly #ending = new AbortController()
   readonly #running: Promise<void>
   readonly #timer = setInterval(() => this.#tick(), TICK_MS)
   #stream: ConsumeStream | undefined
@@ -60,6 +64,9 @@ export class Member implements AsyncDisposable {
   #buffer: Chunk[] = []
   #hasTakenChunk = false
   #heardAt = 0
+  #joinedAt = Infinity
+  #isLeaving = false
+  #hasSentLeave = false
   /** Undefined while the application waits. */
   #busySince: number | undefined
   /** True from a processing timeout until the application asks for more. */
@@ -79,7 +86,10 @@ export class Member implements AsyncDisposable {
 
   /** Notes that the application has processed all that it has taken. */
   finish(): void {
-    for (const partition of this.#inHand) partition.processed = partition.taken
+    for (const partition of this.#inHand) {
+      partition.processed = partition.taken
+      partition.hasProgress = true
+    }
     // The node sends more only after a commit.
     if (this.#hasTakenChunk) this.#commit()
     this.#hasTakenChunk = false
@@ -119,44 +129,53 @@ export class Member implements AsyncDisposable {
 
   /** Commits the processed records, and leaves the group. */
   async [Symbol.asyncDispose](): Promise<void> {
-    clearInterval(this.#timer)
-    this.#commit()
-    this.#stream?.send({ message: { case: 'leave', value: {} } })
-    this.#leaving.abort()
-    this.changes.notify()
+    this.#isLeaving = true
+    this.#busySince = undefined
+    this.#leaveIfReady()
     await within(this.#running, STOP_TIMEOUT_MS)
-    this.#stream?.cancel()
+    clearInterval(this.#timer)
+    this.#ending.abort()
     await this.#running
+  }
+
+  #leaveIfReady(): void {
+    if (!this.#isLeaving || this.#hasSentLeave) return
+    const mayResume = this.#former.values().some((partition) => partition.hasProgress)
+    if (!this.#stream) return mayResume ? undefined : this.#ending.abort()
+    if (mayResume && performance.now() - this.#joinedAt < RESUME_WAIT_MS) return
+    this.#commit()
+    this.#stream.send({ message: { case: 'leave', value: {} } })
+    this.#hasSentLeave = true
   }
 
   async #stayInGroup(): Promise<void> {
     const { settings, closed } = this.#connection
     const retries = this.#connection.retries(`joining the group ${this.#join.group}`)
-    const leaving = this.#leaving.signal
+    const ending = this.#ending.signal
     const deadline = performance.now() + settings.timeoutMs
     let last: unknown
-    while (!leaving.aborted) {
+    while (!ending.aborted) {
       try {
-        await this.#readStream(() => retries.reset())
-        if (leaving.aborted) return
+        return await this.#readStream(() => retries.reset())
       } catch (error) {
         last = error
-        if (leaving.aborted) break
+        this.#leaveIfReady()
+        if (ending.aborted || (this.#isLeaving && !retries.allows(error))) break
         closed.throwIfAborted()
         if (!retries.allows(error)) throw error
         if (!this.#joined && performance.now() > deadline) throw retries.timedOut(error)
         if (reasonOf(error) === 'SLOW_CONSUMER') this.#hang()
-        await retries.pause(error, leaving)
-        while (this.#isHanging && !leaving.aborted) await this.changes.wait()
+        await retries.pause(error, ending)
+        while (this.#isHanging && !ending.aborted) await this.changes.wait(Infinity, ending)
       }
     }
-    if (!this.#joined) return
+    if (!this.#former.values().some((partition) => partition.hasProgress)) return
     this.#warn(`may get its last records again, because their commit is not confirmed`, last)
   }
 
   /** Joins the group, and reads the stream until the member has left. */
   async #readStream(onProgress: () => void): Promise<void> {
-    const stream = await this.#connection.stream(LogService.method.consume)
+    const stream = await this.#connection.stream(LogService.method.consume, this.#ending.signal)
     const positions = [...this.#former.values()].map(({ assignment, taken }) => {
       const { topicId, partition, generation } = assignment
       return create(ResumePositionSchema, { topicId, partition, generation, nextOffset: taken })
@@ -164,7 +183,7 @@ export class Member implements AsyncDisposable {
     this.#stream = stream
     this.#heardAt = performance.now()
     try {
-      if (this.#isHanging || this.#leaving.signal.aborted) this.#closeStream()
+      if (this.#isHanging) this.#closeStream()
       const join = { ...this.#join, memberId: this.#joined?.memberId ?? '', positions }
       this.#stream?.send({ message: { case: 'join', value: join } })
       for await (const { message } of stream) {
@@ -173,9 +192,10 @@ export class Member implements AsyncDisposable {
         this.#heardAt = performance.now()
         if (message.case === 'data' || message.case === 'heartbeat') onProgress()
         this.#handle(message)
+        this.#leaveIfReady()
         this.changes.notify()
       }
-      if (!this.#leaving.signal.aborted) throw new UnavailableError('the node has ended the stream')
+      if (!this.#hasSentLeave) throw new UnavailableError('the node has ended the stream')
     } finally {
       this.#closeStream()
     }
@@ -190,6 +210,7 @@ export class Member implements AsyncDisposable {
           throw new NotFoundError(`${text}: start the consumer again`, { reason: 'UNKNOWN_GROUP' })
         }
         this.#joined = message.value
+        this.#joinedAt = performance.now()
         return
       case 'assigned':
         return message.value.assignments.forEach((assignment) => this.#assign(assignment))
@@ -230,7 +251,7 @@ export class Member implements AsyncDisposable {
     const partition =
       assignment.resumed && former
         ? Object.assign(former, { assignment, committed: 0n })
-        : { assignment, taken: offset, processed: offset, committed: offset, isRevoked: false }
+        : { assignment, taken: offset, processed: offset, committed: offset }
     this.#assigned.set(assignment.assignmentId, partition)
   }
 
@@ -263,6 +284,7 @@ export class Member implements AsyncDisposable {
     const now = performance.now()
     this.#checkLease(now)
     this.#commit()
+    this.#leaveIfReady()
     // The node has such a timer, too, but that begins anew with each stream.
     const limit = this.#join.processingTimeoutMs + HANG_GRACE_MS
     if (now - (this.#busySince ?? now) > limit) this.#hang()
@@ -293,6 +315,8 @@ export class Member implements AsyncDisposable {
     this.#buffer = []
     this.#stream?.cancel()
     this.#stream = undefined
+    this.#joinedAt = Infinity
+    this.#hasSentLeave = false
   }
 
   #warn(text: string, cause?: unknown): void {

@@ -41,7 +41,7 @@ export class Nodes {
 
   /** The channel for the next call, if it is connected. */
   get current(): Transport | undefined {
-    if (!this.#current?.isConnected) this.disconnect()
+    if (!this.#current?.isConnected) this.#disconnect()
     return this.#current
   }
 
@@ -70,11 +70,17 @@ export class Nodes {
     const reason = reasonOf(error)
     if (channel !== this.#current || !(isTemporary(error) || reason === 'INVALID_TOKEN')) return
     // Many calls that fail for one reason must not cause as many handshakes.
-    if (reason === '' || performance.now() - this.#chosenAt > 1_000) this.disconnect()
+    if (reason === '' || performance.now() - this.#chosenAt > 1_000) this.#disconnect()
+  }
+
+  close(): void {
+    this.#disconnect()
+    // The callers of a running search get its error.
+    this.#search?.then(() => this.#disconnect()).catch(() => {})
   }
 
   /** Lets the open calls finish. The next call chooses a node again. */
-  disconnect(): void {
+  #disconnect(): void {
     this.#failedAddress = this.#current?.address ?? this.#failedAddress
     this.#current?.close()
     this.#current = undefined

@@ -69,7 +69,7 @@ export class Sender {
     timeoutMs: number,
   ): Promise<Sender> {
     const layout = await connection.layoutOf(topic)
-    const { producerId } = await connection.call(LogService.method.initProducer, {})
+    const { producerId } = await connection.initProducer({})
     return new Sender(connection, window, topic, timeoutMs, layout, producerId)
   }
 
@@ -216,19 +216,12 @@ export class Sender {
 
   /** Begins a new epoch, so that a batch that was given up cannot arrive after later ones. */
   async #fence(lane: Lane, timeoutMs: number): Promise<void> {
-    const { partition, sequence } = lane
-    try {
-      const { producerId, producerEpoch, nextSequence } = await this.#connection.call(
-        LogService.method.initProducer,
-        { topic: this.topic, partition, producerId: sequence.producerId },
-        { signal: this.#abandon.signal, timeoutMs },
-      )
-      lane.sequence = { producerId, producerEpoch, baseSequence: nextSequence }
-      lane.needsFence = false
-    } catch (cause) {
-      // Only the outcome of the fence is unknown. The records were not sent.
-      throw cause instanceof OutcomeUnknownError ? new UnavailableError(cause.message) : cause
-    }
+    const { producerId, producerEpoch, nextSequence } = await this.#connection.initProducer(
+      { topic: this.topic, partition: lane.partition, producerId: lane.sequence.producerId },
+      { signal: this.#abandon.signal, timeoutMs },
+    )
+    lane.sequence = { producerId, producerEpoch, baseSequence: nextSequence }
+    lane.needsFence = false
   }
 
   /** Returns the layout of a topic that was created again, unless that would misplace keys. */

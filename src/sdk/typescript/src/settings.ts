@@ -29,7 +29,7 @@ export interface ConnectOptions {
   token?: string | (() => string | Promise<string>)
   /** The file with a client certificate. `QUIPU_CLIENT_CERT`. Each new connection reads it. */
   clientCert?: string
-  /** The file with the key of the client certificate. `QUIPU_CLIENT_KEY`. */
+  /** The file with its key, unless the certificate's file contains it. `QUIPU_CLIENT_KEY`. */
   clientKey?: string
   /** With `false`, the client uses no TLS and does not log in, whatever the environment says. */
   tls?: false
@@ -75,13 +75,14 @@ export class Settings {
   /** Reads the files for a new connection to a host. */
   credentials(host: string): ChannelCredentials {
     const { ca, token, clientCert, clientKey } = this.#login
+    const keyFile = clientKey || clientCert
     // A token is never sent without TLS.
     if (!ca && !token && !clientCert) return ChannelCredentials.createInsecure()
     try {
       const files = {
         ca: ca && ca.toLowerCase() !== 'system' ? readAuthorities(ca) : undefined,
         cert: clientCert ? readPem('the client certificate', clientCert) : undefined,
-        key: clientCert ? readPem('the key of the certificate', clientKey ?? '') : undefined,
+        key: clientCert && keyFile ? readPem('the key of the certificate', keyFile) : undefined,
       }
       return ChannelCredentials.createFromSecureContext(createSecureContext(files), {
         checkServerIdentity: (_, certificate) => checkServerIdentity(host, certificate),

@@ -128,7 +128,7 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
     const { connection, idleProducerIds, sendTimeoutMs: timeoutMs } = this.#session
     let producer = messageId === undefined ? idleProducerIds.pop() : undefined
     if (messageId === undefined && !producer) {
-      const { producerId } = await connection.call(LogService.method.initProducer, {}, { signal })
+      const { producerId } = await connection.initProducer({}, { signal })
       producer = { producerId, producerEpoch: 0 }
     }
     try {

@@ -168,8 +168,23 @@ async function perform(actor, { do: kind, ...fields }) {
   assert.deepEqual([...unread], [])
 }
 
-for (const file of readdirSync(DIRECTORY).filter((name) => name.endsWith('.json'))) {
-  const { needs = [], options = {}, steps } = JSON.parse(readFileSync(new URL(file, DIRECTORY)))
+const transcripts = readdirSync(DIRECTORY)
+  .filter((file) => file.endsWith('.json'))
+  .map((file) => [file, JSON.parse(readFileSync(new URL(file, DIRECTORY)))])
+
+// The specification allows a member to give up this commit.
+const STOP_AFTER_A_BROKEN_STREAM = [
+  { do: 'assign', partition: 0 },
+  { do: 'append', partition: 0, records: [0, 1, 2] },
+  { do: 'take', records: { 0: [0, 1] } },
+  { do: 'end' },
+  { do: 'stop', within_ms: 2000 },
+  { do: 'expect_committed', offsets: { 0: 2 } },
+  { do: 'expect_left' },
+]
+transcripts.push(['a stop rejoins in order to commit', { steps: STOP_AFTER_A_BROKEN_STREAM }])
+
+for (const [file, { needs = [], options = {}, steps }] of transcripts) {
   assert(needs.every((feature) => [...MISSING, 'read_ahead'].includes(feature)))
   const missing = needs.find((feature) => MISSING.includes(feature))
   test(file, { skip: missing && `needs ${missing}` }, async ({ mock }) => {
