@@ -65,7 +65,8 @@ build_thin_drivers() {
     javac -d "$built" -cp "$path" "$source/Driver.java" || return
     printf '#!/bin/sh\nNODE_PATH=%q exec node %q "$@"\n' \
         "$built/node_modules" "$source/driver.ts" >"$built/typescript"
-    printf '#!/bin/sh\nexec java -cp %q Driver "$@"\n' "$path" >"$built/java"
+    printf '#!/bin/sh\nexec java --enable-native-access=ALL-UNNAMED -cp %q Driver "$@"\n' \
+        "$path" >"$built/java"
     chmod +x "$built"/{typescript,java}
 }
 

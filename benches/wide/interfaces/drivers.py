@@ -35,7 +35,7 @@ def build_java(directory: Path) -> Command:
     target = ROOT / "src/sdk/java/target"
     path = f"{directory}:{target}/classes:{target}/dependency/*"
     subprocess.run(["javac", "-d", directory, "-cp", path, SOURCES / "Driver.java"], check=True)
-    return ["java", "-cp", path, "Driver"]
+    return ["java", "--enable-native-access=ALL-UNNAMED", "-cp", path, "Driver"]
 
 
 def drive(build: Build, trial: Trial) -> int:

@@ -14,7 +14,6 @@ import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.StatusRuntimeException;
 import io.grpc.stub.ClientCalls;
-import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
@@ -30,15 +29,6 @@ final class Link {
   private static final long SILENCE_MS = 3_000;
   private static final Metadata.Key<String> ACCEPTED = keyOf("quipu-accepted-bytes");
   private static final Metadata.Key<String> AUTHORIZATION = keyOf("authorization");
-
-  static {
-    // Netty's native libraries make the JVM print warnings, unless the user has allowed them.
-    if (!Grpc.class.getModule().isNativeAccessEnabled()) {
-      for (String name : List.of("transport.noNative", "handler.ssl.noOpenSsl")) {
-        System.getProperties().putIfAbsent("io.grpc.netty.shaded.io.netty." + name, "true");
-      }
-    }
-  }
 
   final String address;
   private final Nodes nodes;
