@@ -151,7 +151,7 @@ fn run_child(test: &str, seed: u64) -> Result<Output> {
     let mut child = Command::new("timeout");
     child.args(["--foreground", RUN_TIME_MAX]).arg(env::current_exe()?);
     // With one thread, the test runner prints no warnings about the real time.
-    child.args([test, "--exact", "--nocapture", "--test-threads=1"]);
+    child.args([test, "--exact", "--include-ignored", "--nocapture", "--test-threads=1"]);
     Ok(child.env(CHILD_SEED, seed.to_string()).envs(crate::bucket::store::ENVIRONMENT).output()?)
 }
 
