@@ -188,7 +188,11 @@ impl<S: Sink> Reader<S> {
             let wanted_offset = wanted
                 .checked_sub(1)
                 .map_or(archive.start_offset, |n| self.source.objects[n].end_offset);
-            let skipped = wanted_offset.max(log_start).max(archive.inherited_end)..start.end_offset;
+            // The cleaner deletes the objects that compacted records replace, and can also delete
+            // later ones without records.
+            let base_end = archive.base.map_or(0, |base| base.end_offset);
+            let needed = wanted_offset.max(log_start).max(archive.inherited_end).max(base_end);
+            let skipped = needed..start.end_offset;
             if !skipped.is_empty() {
                 self.sink.lose(Loss::Entries(skipped)).await?;
             }
