@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::gaps::{Directory, DiskStart, Fork, Gap, repair};
 use super::history::topic_with;
-use super::pace::{Backlog, Limits, is_base_due};
+use super::pace::{Backlog, is_base_due, is_idle_object_due};
 use super::random;
 use super::upload::Shared;
 
@@ -40,6 +40,9 @@ pub(super) struct Leader {
     last_object_ms: i64,
     /// The size of the objects since the last upload of the compacted records.
     bytes_since_base: u64,
+    uploaded_at: Option<Instant>,
+    /// The last time at which the compacted records in the bucket were checked for their age.
+    base_checked_at: Option<Instant>,
 }
 
 /// The running task of a partition.
@@ -60,6 +63,8 @@ impl Leader {
             backlog: Backlog::default(),
             last_object_ms: 0,
             bytes_since_base: 0,
+            uploaded_at: None,
+            base_checked_at: None,
         }
     }
 
@@ -68,13 +73,25 @@ impl Leader {
         self.last_object_ms = archive.last.end_ms;
     }
 
+    /// Returns true if the entries that were counted should become an object.
+    fn is_object_due(&self, handle: &Handle, shared: &Shared) -> bool {
+        if self.backlog.is_due(shared.limits, Instant::now()) {
+            return true;
+        }
+        let Some(round) = shared.erasure_round() else { return false };
+        let since_upload = self.uploaded_at.map(|at| at.elapsed());
+        self.backlog.waiting.bytes > 0
+            && is_idle_object_due(age_of(self.last_object_ms), since_upload, round)
+            && handle.reader().log_end_offset() > 0
+    }
+
     pub(super) fn request_check(&mut self) {
         self.checked = None;
     }
 
     /// Returns true if [`Self::work`] has something to do. Reads nothing from the disk or the
     /// bucket.
-    pub(super) fn has_work(&mut self, handle: &Handle, epoch: CheckEpoch, limits: Limits) -> bool {
+    pub(super) fn has_work(&mut self, handle: &Handle, epoch: CheckEpoch, shared: &Shared) -> bool {
         let now = Instant::now();
         if self.retry_at.is_some_and(|retry_at| now < retry_at) {
             return false;
@@ -85,7 +102,7 @@ impl Leader {
             self.request_check();
         }
         self.checked.is_none()
-            || self.backlog.is_due(limits, now)
+            || self.is_object_due(handle, shared)
             || status.committed_index > self.backlog.waiting.last_index
     }
 
@@ -199,10 +216,9 @@ impl Uploader<'_> {
         let counted = self.leader.backlog.waiting;
         let waiting =
             self.shared.context.read_cold(move || counted.count_to(&reader, last_index)).await??;
-        let age_ms = now_ms().saturating_sub(self.leader.last_object_ms).max(0);
-        let age = Duration::from_millis(age_ms.unsigned_abs());
+        let age = age_of(self.leader.last_object_ms);
         self.leader.backlog.update(waiting, age, self.shared.limits, Instant::now());
-        Ok(self.leader.backlog.is_due(self.shared.limits, Instant::now()))
+        Ok(self.leader.is_object_due(self.handle, self.shared))
     }
 
     /// Adds an object to the chain. Returns false if the first waiting batch belongs to an open
@@ -214,14 +230,9 @@ impl Uploader<'_> {
             .await?
             .ok_or(Error::Unexpected("the partition has lost its archive"))?;
         let mut after = before;
-        let compacted_bytes =
-            self.handle.reader().compacted_files().iter().map(|file| file.bytes()).sum();
-        if before.is_backup
-            && is_base_due(self.leader.bytes_since_base, compacted_bytes, self.shared.limits)
-        {
+        if before.is_backup {
             // The tails go on during this upload, which can take long.
             self.renew_base(&mut after).await?;
-            self.leader.bytes_since_base = 0;
         }
         let _memory = self.shared.reserve(self.leader.backlog.waiting.bytes).await;
         let draft = self.draft(before.last_index()).await?;
@@ -303,18 +314,69 @@ impl Uploader<'_> {
         Ok(after)
     }
 
-    /// Uploads the compacted records again, up to the last object that has only such records.
-    async fn renew_base(&self, archive: &mut Archive) -> Result<(), Error> {
+    /// Uploads the compacted records again if the later objects are large. Also does that once in a
+    /// round of erasure, if the bucket has records that compaction or a deletion may have removed.
+    async fn renew_base(&mut self, archive: &mut Archive) -> Result<(), Error> {
+        let reader = self.handle.reader();
+        let compacted_bytes = reader.compacted_files().iter().map(|file| file.bytes()).sum();
+        if is_base_due(self.leader.bytes_since_base, compacted_bytes, self.shared.limits) {
+            return self.replace_base(archive, None).await;
+        }
+        let Some(round) = self.shared.erasure_round() else { return Ok(()) };
+        if self.leader.base_checked_at.is_some_and(|at| at.elapsed() < round) {
+            return Ok(());
+        }
+        self.leader.base_checked_at = Some(Instant::now());
+        let deleted_end = self.handle.status().log_start;
+        if archive.base.is_some_and(|base| base.end_offset <= deleted_end) {
+            // DURABILITY: a committed entry has deleted all its records. A restore to an earlier
+            // time finds the base in the row of that time.
+            *archive = Archive { base: None, replaced_before: 0, ..*archive };
+        }
+        if archive.base.is_some_and(|base| base.log_start < deleted_end) {
+            return self.replace_base(archive, None).await;
+        }
+        if reader.compacted_end() > self.uploaded_end(archive) {
+            // The age keeps frequent changes of the leader from causing an upload each.
+            return self.replace_base(archive, Some(round)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the offset before which no further base is needed.
+    fn uploaded_end(&self, archive: &Archive) -> u64 {
+        archive.base.map_or(0, |base| base.end_offset).max(self.handle.log_start())
+    }
+
+    /// Uploads the compacted records up to the last object that has only such records, if they
+    /// differ from the base. With `age_min`, an object after the base must have that age.
+    async fn replace_base(
+        &mut self,
+        archive: &mut Archive,
+        age_min: Option<Duration>,
+    ) -> Result<(), Error> {
         let compacted_end = self.handle.reader().compacted_end();
         let names = self.shared.context.bucket().store()?.names(archive.directory).await?;
-        let boundary = names.back_from(archive.last).find(|name| name.end_offset <= compacted_end);
-        let known_end = archive.base.map_or(0, |base| base.end_offset).max(self.handle.log_start());
-        match boundary {
-            Some(name) if name.end_offset > known_end => {
-                self.upload_base(archive, name.end_offset, name.last_index).await
+        let known_end = self.uploaded_end(archive);
+        if let Some(age_min) = age_min {
+            let mut later =
+                names.back_from(archive.last).take_while(|it| it.end_offset > known_end);
+            if !later.any(|name| age_of(name.end_ms) >= age_min) {
+                return Ok(());
             }
-            _ => Ok(()),
         }
+        self.leader.bytes_since_base = 0;
+        let boundary = names.back_from(archive.last).find(|name| name.end_offset <= compacted_end);
+        let Some(name) = boundary else { return Ok(()) };
+        let log_start = self.handle.log_start();
+        let has_lost_start = archive.base.is_some_and(|base| {
+            base.end_offset == name.end_offset
+                && (base.log_start + 1..base.end_offset).contains(&log_start)
+        });
+        if name.end_offset > known_end || has_lost_start {
+            self.upload_base(archive, name.end_offset, name.last_index).await?;
+        }
+        Ok(())
     }
 
     /// Uploads the records before `end_offset` as a chain of its own, which replaces the entries up
@@ -432,8 +494,14 @@ impl Uploader<'_> {
         }
         self.handle.command(Command::SetArchive(Box::new(SetArchive { before, after }))).await?;
         self.leader.continue_after(&after);
+        self.leader.uploaded_at = Some(Instant::now());
         Ok(())
     }
+}
+
+/// Returns the time since an append time, or 0 if that is in the future.
+fn age_of(time_ms: i64) -> Duration {
+    Duration::from_millis(now_ms().saturating_sub(time_ms).max(0).unsigned_abs())
 }
 
 /// Returns true if entries after the last uploaded one have left the disk.

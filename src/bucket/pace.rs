@@ -2,6 +2,9 @@
 //!
 //! Stores charge for each request. So entries wait until they fill an object, but not longer than
 //! `bucket.object_interval`. Meanwhile, the tails have them.
+//!
+//! The cleaner keeps the last object of a log, and the object before the first one that has needed
+//! records. So that deleted records leave the bucket, an idle log gets further objects, too.
 
 use std::time::Duration;
 
@@ -50,6 +53,20 @@ impl Backlog {
         self.deadline
             .is_some_and(|deadline| now >= deadline || self.waiting.bytes >= limits.object_bytes)
     }
+}
+
+/// Returns true if a log should get an object for a `round` of erasure, although no entry needs a
+/// backup. `last_object_age` is the age of the last entry that is in an object, and `since_upload`
+/// the time since the last upload in this term.
+///
+/// The age survives a change of the leader. It is not enough, because an object can end with an old
+/// entry, and would then cause the next one at once.
+pub(super) fn is_idle_object_due(
+    last_object_age: Duration,
+    since_upload: Option<Duration>,
+    round: Duration,
+) -> bool {
+    since_upload.unwrap_or(last_object_age) >= round
 }
 
 /// Returns true if a compacted topic should upload its compacted records again, so that the cleaner

@@ -13,7 +13,7 @@ use quipu_api::{Context, Error};
 use quipu_engine::cluster::Rounds;
 use quipu_engine::cluster::bucket::Bucket;
 use quipu_engine::partition::Handle;
-use quipu_protocol::types::LogId;
+use quipu_protocol::types::{Level, LogId};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -61,6 +61,13 @@ impl Shared {
         let Limits { object_bytes, .. } = self.limits;
         let bytes = bytes.clamp(FULL_OBJECTS_MAX * object_bytes / REQUESTS_MAX, object_bytes);
         self.memory.acquire_many(bytes as u32).await.expect("the semaphore is never closed")
+    }
+
+    /// Returns the interval of the uploads that let deleted records leave the bucket. There are
+    /// none until the upgrade is finalized: version 0.1 refuses to restore a compacted topic if
+    /// the cleaner has deleted all objects that its compacted records replace.
+    pub(super) fn erasure_round(&self) -> Option<Duration> {
+        (self.context.level() >= Level::SECOND).then(|| self.context.limits().erasure.round())
     }
 
     pub(super) fn missing(&self) -> MutexGuard<'_, HashMap<LogId, Vec<Range<u64>>>> {
@@ -135,7 +142,7 @@ impl Uploads {
             Some(known) if known.term == term => known,
             _ => Leader::new(term),
         };
-        if !leader.has_work(handle, bucket.check_epoch(), self.shared.limits) {
+        if !leader.has_work(handle, bucket.check_epoch(), &self.shared) {
             self.idle.insert(log, leader);
             return;
         }

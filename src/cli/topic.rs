@@ -338,6 +338,10 @@ impl DeleteRecords {
         self.confirmation.request(loss).await?;
         let call = client.delete_records(name, partition, before);
         let start = with_topic_hint(client, name, call).await?;
+        tell(
+            "deleted records that share a segment with later ones stay in its file; their \
+             `storage.erasure_deadline` starts when the last record of that segment is deleted",
+        );
         let text = format!("the first offset of {name}/{partition} is now {start}");
         let result = json!({"name": name, "partition": partition, "log_start_offset": start});
         output.result(&result, &text)

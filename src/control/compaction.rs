@@ -57,6 +57,8 @@ pub(crate) struct Compaction {
     due: HashMap<LogId, Instant>,
     /// The partitions whose pass waits for a follower, and since when.
     delayed: HashMap<LogId, Instant>,
+    /// The start of the last pass over each partition, for a round of erasure.
+    passed: HashMap<LogId, Instant>,
     /// The running pass, if any. Only one at a time uses memory and the disk.
     pass: JoinSet<PassResult>,
     /// The reasons for which the last round could not decide or start a compaction.
@@ -142,6 +144,7 @@ impl Compaction {
             is_round_due: false,
             due: HashMap::new(),
             delayed: HashMap::new(),
+            passed: HashMap::new(),
             pass: JoinSet::new(),
             obstacles: Problems::default(),
             failures: Problems::default(),
@@ -161,6 +164,8 @@ impl Compaction {
         });
         let logs: HashSet<_> = handles.iter().map(Handle::log).collect();
         self.due.retain(|log, _| logs.contains(log));
+        let round = self.context.limits().erasure.round();
+        self.passed.retain(|_, began| began.elapsed() < round);
         self.obstacles.0.retain(|log, _| logs.contains(log));
         self.failures.0.retain(|log, _| logs.contains(log));
         for handle in handles {
@@ -169,7 +174,7 @@ impl Compaction {
             let Some((topic_id, _)) = topic_of(log) else { continue };
             let Some(topic) = state.topic(topic_id) else { continue };
             let decided = self.decide(&handle, &state, topic, time.as_ref()).await;
-            let followed = follow(&handle, topic).await;
+            let followed = follow(&handle, topic, !self.passed.contains_key(&log)).await;
             if let Ok(true) = followed {
                 self.due.entry(log).or_insert_with(Instant::now);
             } else {
@@ -200,6 +205,7 @@ impl Compaction {
             self.due.remove(&log);
             let Some(handle) = self.context.node().replica(log) else { continue };
             let Ok(goal) = handle.compaction().await else { continue };
+            self.passed.insert(log, Instant::now());
             let CompactionConfig { memory_bytes, bytes_per_second, .. } = self.config;
             let mut pace = move |bytes: usize| {
                 let time = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
@@ -283,6 +289,9 @@ impl Compaction {
         let Ok(slowest) = slowest_group(handle, metadata, topic).await else { return Ok(()) };
         let Ok(state) = handle.compaction().await else { return Ok(()) };
         let lag_ms = rules.lag_min_ms.max(self.config.delay.as_millis() as u64);
+        // Replaced records must leave the files in time, even if a pass would remove few others.
+        let erasure_ms = self.context.limits().erasure.compaction_lag().as_millis() as u64;
+        let overdue_ms = rules.lag_max_ms.clamp(lag_ms, lag_ms.saturating_add(erasure_ms));
         let end_of_older = |age_ms| offset_before(handle, time.before(age_ms), time.now_ms);
         let unreadable =
             |error| Cause::Disk.with(format!("cannot read the age of records: {error}"));
@@ -303,7 +312,7 @@ impl Compaction {
         let facts = CompactFacts {
             before,
             is_quiet: before >= handle.status().high_watermark,
-            overdue_before: end_of_older(rules.lag_max_ms.max(lag_ms)).await.map_err(unreadable)?,
+            overdue_before: end_of_older(overdue_ms).await.map_err(unreadable)?,
             late_before: end_of_older(CompactFacts::DIRTY_MS.max(lag_ms))
                 .await
                 .map_err(unreadable)?,
@@ -392,11 +401,11 @@ impl Compaction {
 }
 
 /// Deletes the compacted files that retention does not keep. Returns true if the replica of this
-/// node needs a pass.
+/// node needs a pass. With `may_trim`, deleted records in the first file are a reason for one.
 ///
 /// # Errors
 /// The reason why the replica cannot be compacted.
-async fn follow(handle: &Handle, topic: &Topic) -> Result<bool, Obstacle> {
+async fn follow(handle: &Handle, topic: &Topic, may_trim: bool) -> Result<bool, Obstacle> {
     let reader = handle.reader().clone();
     let log_start = handle.status().log_start;
     let kept_bytes = topic.retention().bytes;
@@ -420,7 +429,15 @@ async fn follow(handle: &Handle, topic: &Topic) -> Result<bool, Obstacle> {
             "records are missing or damaged here, and were not copied from another replica yet",
         ));
     }
-    Ok(handle.compaction().await.is_ok_and(|goal| is_compaction_due(handle.reader(), &goal)))
+    if handle.compaction().await.is_ok_and(|goal| is_compaction_due(handle.reader(), &goal)) {
+        return Ok(true);
+    }
+    if !may_trim || log_start == 0 {
+        return Ok(false);
+    }
+    let reader = handle.reader().clone();
+    let found = spawn_blocking(move || reader.has_compacted_before(log_start)).await;
+    found.map_err(|error| Cause::Other.with(error))?.map_err(|error| Cause::Disk.with(error))
 }
 
 fn cause_of(error: &CompactError) -> Cause {

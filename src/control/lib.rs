@@ -17,6 +17,7 @@
 //! | `disk` | detects a disk that hangs |
 //! | `retention` | deletes expired records |
 //! | `compaction` | removes records that a later one with the same key has replaced |
+//! | `erasure` | removes the bytes of deleted records from all files |
 //! | `records` | transfers compacted records that a replica lacks |
 //! | `clock` | records the time, so that all nodes notice a jump of the clocks |
 //! | `scrub` | reads all segments regularly to find corruption |
@@ -35,6 +36,7 @@ pub mod clock;
 pub mod compaction;
 pub(crate) mod coordinator;
 pub mod disk;
+mod erasure;
 pub(crate) mod group_starts;
 pub mod heartbeat;
 pub mod issuer;
@@ -116,6 +118,7 @@ pub fn start_tasks(
     // The logs.
     tasks.spawn(runner.run(retention::Retention::new(context, config.retention_interval)));
     tasks.spawn(runner.run(compaction::Compaction::new(context, config.compaction)));
+    tasks.spawn(runner.run(erasure::Erasure::new(context)));
     tasks.spawn(runner.run(records::RecordTransfers::new(context)));
     tasks.spawn(runner.run(scrub::Scrubber::new(context, config.scrub_interval)));
     tasks.spawn(runner.run(transactions::OpenTransactions::new(context)));

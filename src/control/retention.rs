@@ -22,7 +22,7 @@ use quipu_api::queue::content;
 use quipu_api::tasks::{Failures, Task};
 use quipu_api::{Context, Error, Freshness};
 use quipu_engine::cluster::command::{Topic, topic_of};
-use quipu_engine::cluster::{Rounds, State};
+use quipu_engine::cluster::{Node, Rounds, State};
 use quipu_engine::group::subscription::reads;
 use quipu_engine::partition::{GroupId, Handle};
 use quipu_engine::storage::{self, Access};
@@ -89,11 +89,7 @@ impl Task for Retention {
         // This also removes old entries of the metadata that followers still need. A node that is
         // down gets a snapshot instead when it returns.
         node.metadata_shards().retain(&[node.metadata_log()]);
-        let groups: Vec<_> = node.registry().handles().iter().map(Handle::log).collect();
-        for some in groups.chunks(RETAINED_TOGETHER) {
-            node.partition_shards().retain(some);
-            tokio::task::yield_now().await;
-        }
+        retain_all(&node).await;
         failures.into_result()
     }
 
@@ -104,7 +100,7 @@ impl Task for Retention {
             // The next deletion of consumed records waits for its time.
             self.interval
         };
-        self.rounds.next(pause_max).await;
+        self.rounds.next(pause_max.min(self.round())).await;
     }
 }
 
@@ -118,6 +114,10 @@ impl Retention {
             deleted: HashMap::new(),
             bucket_deadline: Instant::now(),
         }
+    }
+
+    fn round(&self) -> Duration {
+        self.context.limits().erasure.round()
     }
 
     /// Deletes the records of a partition that are too old, that exceed its size, or that all
@@ -157,7 +157,7 @@ impl Retention {
                 let limit_ms = time.before_in(topic, age_ms);
                 let archived =
                     catalog.and_then(|catalog| catalog.offset_after(limit_ms, time.now_ms));
-                expired_offset(handle, topic, age_ms, time).await?.max(archived)
+                expired_offset(handle, topic, age_ms, time, self.round()).await?.max(archived)
             }
             // Without a reliable clock, the age of the records is unknown.
             (Some(_), None) => None,
@@ -371,6 +371,15 @@ impl Retention {
     }
 }
 
+/// Lets all partition replicas of a node free the disk space of their deleted records.
+pub(super) async fn retain_all(node: &Node) {
+    let groups: Vec<_> = node.registry().handles().iter().map(Handle::log).collect();
+    for some in groups.chunks(RETAINED_TOGETHER) {
+        node.partition_shards().retain(some);
+        tokio::task::yield_now().await;
+    }
+}
+
 /// Returns true if a queue may read a partition. Its log can know a queue before this node's
 /// metadata does.
 async fn has_queue(state: &State, topic: &Topic, handle: &Handle) -> Result<bool, Error> {
@@ -381,16 +390,18 @@ async fn has_queue(state: &State, topic: &Topic, handle: &Handle) -> Result<bool
 }
 
 /// Returns the offset after the last record older than `age_ms`, once some records have been
-/// expired for long enough.
+/// expired for long enough. That is at most a `round` of erasure, because the records that are
+/// deleted already wait for the rest of their segment.
 async fn expired_offset(
     handle: &Handle,
     topic: &Topic,
     age_ms: u64,
     time: &ReliableTime,
+    round: Duration,
 ) -> storage::Result<Option<u64>> {
     let log_start = handle.log_start();
     // Each deletion is an entry in the log, so many records are deleted at once.
-    let delay_ms = DELAY_MS_MIN.max(age_ms / 10) / 2;
+    let delay_ms = (DELAY_MS_MIN.max(age_ms / 10) / 2).min(round.as_millis() as u64);
     let overdue_ms = time.before_in(topic, age_ms.saturating_add(delay_ms));
     if offset_before(handle, overdue_ms, time.now_ms).await? <= log_start {
         return Ok(None);

@@ -85,6 +85,7 @@ pages! {
     tiered_storage: "src/docs/operations/tiered-storage.md",
     backups: "src/docs/operations/backups.md",
     snapshots: "src/docs/operations/snapshots.md",
+    erasure: "src/docs/operations/erasure.md",
     disks: "src/docs/operations/disks.md",
     standby: "src/docs/operations/standby.md",
     mirrors: "src/docs/operations/mirrors.md",

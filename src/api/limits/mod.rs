@@ -27,6 +27,7 @@
 pub mod allow_list;
 pub mod calls;
 pub mod compute;
+mod erasure;
 pub mod quota;
 pub mod rate;
 pub mod read_buffer;
@@ -38,6 +39,7 @@ use quipu_engine::storage::PAYLOAD_BYTES_MAX;
 use quipu_protocol::batch;
 
 use self::allow_list::AllowList;
+pub use self::erasure::ErasureDeadline;
 
 /// Maximum size of a response with more than one batch, in bytes.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 3_670_016;
@@ -107,6 +109,8 @@ pub struct Limits {
     pub webhook_requests_max: usize,
     /// Uploads to the bucket of the cluster.
     pub bucket: BucketConfig,
+    /// The time within which deleted records leave all files.
+    pub erasure: ErasureDeadline,
     /// True if the operator vouches that the disks and the bucket are encrypted.
     pub is_encrypted_at_rest: bool,
 }
@@ -140,6 +144,7 @@ impl Default for Limits {
             topic_partitions: 1,
             topic_defaults: TopicConfig::default(),
             bucket: BucketConfig::default(),
+            erasure: ErasureDeadline::default(),
             webhook_allow: AllowList::default(),
             webhook_requests_max: 1_024,
         }

@@ -474,7 +474,7 @@ impl Disk {
         // Until a delayed truncation or snapshot is on disk, the state machine belongs to another
         // log.
         let is_current = !self.stalled.contains_key(&group) && found.fault().is_none();
-        if is_current && log.starts_in_active() {
+        if is_current && (log.starts_in_active() || log.is_roll_requested()) {
             // Later records go to another file, so that this one can be deleted.
             log.roll(shard.checkpoint_at(group, log.tip().index).as_deref())?;
         }

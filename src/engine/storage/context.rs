@@ -6,6 +6,7 @@
 //!   sync could succeed although the data is lost.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -84,6 +85,23 @@ impl Context {
         let free = self.fs.free_bytes(&self.root).unwrap_or(0);
         let needed = bytes + self.config.disk_free_limit_bytes;
         Error::NoSpace { path: self.root.clone(), free, needed }
+    }
+
+    /// Overwrites a part of the file `path` with zeros. The caller syncs them.
+    ///
+    /// DURABILITY: a copy-on-write file system needs space for that, and a sync that fails for lack
+    /// of space would be final. So nothing is written to a full disk.
+    ///
+    /// # Errors
+    /// [`Error::NoSpace`], or the system's error, which is final unless the disk is full.
+    pub(super) fn overwrite(&self, file: &dyn File, range: Range<u64>, path: &Path) -> Result<()> {
+        self.failure.check()?;
+        if range.is_empty() {
+            return Ok(());
+        }
+        self.check_free_space(range.end - range.start)?;
+        let written = file.write_zeros(range.start, range.end).at("erase", path);
+        written.inspect_err(|error| self.failure.set_unless_full(error))
     }
 
     /// Stops all writes because another program removed the file `path`.

@@ -410,6 +410,22 @@ impl DataDir {
         self.maintenance().run_once();
     }
 
+    /// Deletes the spare files and overwrites the redo log, because both can contain deleted
+    /// records. Blocks on the disk. Does nothing after the directory was closed.
+    ///
+    /// # Errors
+    /// The system's error. A failed write or sync is final, unless the disk is full.
+    pub fn erase_copies(&self) -> Result<()> {
+        // DURABILITY: the next process gives the names of spare files to its new segments.
+        let lock = self.context.lock.lock().expect("no thread panics while it holds the lock");
+        if lock.is_none() {
+            return Ok(());
+        }
+        self.context.failure.check()?;
+        let cleared = self.store.segments.pool.clear();
+        cleared.and(self.store.segments.redo.erase())
+    }
+
     fn maintenance(&self) -> Maintenance {
         Maintenance { store: self.store.clone() }
     }

@@ -626,6 +626,11 @@ impl Log {
         !is_empty && self.shared.start_offset() > active.base_offset()
     }
 
+    /// Returns true after [`LogReader::request_roll`] has found the active segment too old.
+    pub fn is_roll_requested(&self) -> bool {
+        self.lost_tail.is_none() && self.active().is_roll_requested()
+    }
+
     /// Returns true if the log exceeds its size limit by a segment or has retired segments.
     pub fn is_over_size_limit(&self) -> bool {
         let is_over = |kept| retention::choose(&facts(&self.segments()), kept) > 0;

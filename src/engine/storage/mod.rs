@@ -13,6 +13,7 @@
 //! * Journal (`journal`, `records`): rarely changed data: votes, log starts, watermarks.
 //! * Redo log (`redo`): small appends of all logs, until their segments are synced.
 //! * Data directory (`dir`, `context`, `replica_files`, `spare_files`): all logs of a node.
+//! * Erasure (`erasure`): removing the bytes of deleted records that other files still contain.
 //! * Threads (`sync`, `cleaner`): syncing; deleting files.
 //! * Recovery (`open`, `segment_files`, `tail_scan`, `recovery`): opening a log after a restart.
 //! * Inspection (`inspect`): examining files without opening them for use.
@@ -69,6 +70,7 @@ mod cursor;
 mod dir;
 mod earlier_dir;
 mod entry;
+mod erasure;
 mod error;
 pub mod fs;
 mod header;

@@ -63,6 +63,8 @@ pub struct Segment {
     /// Position after the last published entry. For a segment that was sealed before this process
     /// opened it, the file length: its entries end where the next segment starts.
     end: AtomicU64,
+    /// Held while bytes are written behind `end`.
+    writing: Mutex<()>,
     /// Position up to which syncs have begun. 0 before the first sync of a new segment.
     synced_end: AtomicU64,
     /// Held during a sync of the file.
@@ -85,6 +87,9 @@ pub struct Segment {
     /// See [`Self::note_corruption`].
     is_corrupt: AtomicBool,
     was_used: AtomicBool,
+    /// True if bytes of an earlier segment may follow the entries.
+    has_earlier_content: AtomicBool,
+    is_roll_requested: AtomicBool,
 }
 
 /// Name of the file.
@@ -192,6 +197,7 @@ impl Segment {
             opening: Mutex::new(()),
             lease: Arc::new(()),
             end: AtomicU64::new(if is_new { header.entries_position() } else { allocated }),
+            writing: Mutex::new(()),
             synced_end: AtomicU64::new(0),
             syncing: Mutex::new(()),
             allocated: AtomicU64::new(allocated),
@@ -205,6 +211,8 @@ impl Segment {
             has_index_file: AtomicBool::new(!is_new),
             is_corrupt: AtomicBool::new(false),
             was_used: AtomicBool::new(false),
+            has_earlier_content: AtomicBool::new(header.is_recycled),
+            is_roll_requested: AtomicBool::new(false),
             header,
         }
     }
@@ -293,6 +301,32 @@ impl Segment {
         &self.context.config
     }
 
+    pub(super) fn context(&self) -> &Context {
+        &self.context
+    }
+
+    /// Keeps [`Self::end`] from advancing, and the bytes behind it from changing.
+    pub(super) fn lock_end(&self) -> MutexGuard<'_, ()> {
+        self.writing.lock().expect("no thread panics with the lock")
+    }
+
+    /// Returns true if bytes of an earlier segment may follow the entries.
+    pub(super) fn has_earlier_content(&self) -> bool {
+        self.has_earlier_content.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_erased(&self) {
+        self.has_earlier_content.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn request_roll(&self) {
+        self.is_roll_requested.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_roll_requested(&self) -> bool {
+        self.is_roll_requested.load(Ordering::Relaxed)
+    }
+
     /// Appends consecutive entries with complete headers, and publishes them.
     ///
     /// # Errors
@@ -301,6 +335,7 @@ impl Segment {
     pub(super) fn append(self: &Arc<Self>, entries: &[Entry]) -> Result<()> {
         let bytes: u64 = entries.iter().map(|entry| entry.header.frame_bytes()).sum();
         let open = self.open_file(Access::Blocking)?;
+        let _writing = self.lock_end();
         let start = self.end.load(Ordering::Relaxed);
         assert!(!self.is_sealed(), "segment {} is sealed", self.base_index());
         assert!(!self.is_removed(), "segment {} was removed", self.base_index());
@@ -728,6 +763,30 @@ impl Segment {
         };
         self.usage.note_sealed(&index, end);
         self.save_index(&index, end);
+    }
+
+    /// Returns the position after the entries of a sealed segment that has the entry `last_index`.
+    /// Truncated entries count, because a reader may still have them.
+    ///
+    /// DURABILITY: the caller overwrites the rest. So the index file only says where to begin, and
+    /// the valid header of the entry `last_index` must be found.
+    pub(super) fn find_end(self: &Arc<Self>, last_index: u64) -> Result<u64> {
+        let row = self.read_index_file().and_then(|(rows, _)| rows.at_or_before_index(last_index));
+        let row = row.unwrap_or_else(|| self.first_row());
+        let mut cursor = SegmentCursor::new(self, row, u64::MAX, Access::Blocking)?;
+        let mut next_index = row.index;
+        let mut end = row.position;
+        loop {
+            match cursor.next_header() {
+                Ok(Some((header, position))) => {
+                    next_index = header.index + 1;
+                    end = position + header.frame_bytes();
+                }
+                Ok(None) => unreachable!("the cursor has no last entry"),
+                Err(Error::Corrupt(_)) if next_index > last_index => return Ok(end),
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Indexes the entries from `row` up to `last_index`. Also returns their end.

@@ -105,6 +105,14 @@ impl SegmentPool {
         if !is_short && self.context.check_free_space(0).is_ok() {
             return Ok(());
         }
+        self.clear()
+    }
+
+    /// Deletes all files.
+    ///
+    /// # Errors
+    /// The system's error.
+    pub(super) fn clear(&self) -> Result<()> {
         let ready = std::mem::take(&mut self.lock().ready);
         remove_files(&*self.context.fs, ready)
     }

@@ -354,6 +354,13 @@ pub static KEYS: &[Key] = &[
          can still repair it",
     ),
     key(
+        "storage.erasure_deadline",
+        Text("7days"),
+        time(10 * SECOND, 365 * 24 * HOUR, |c, v| c.limits.erasure.0 = v),
+        "Time within which deleted records leave all files. Compacted topics that change are \
+         rewritten at least four times in this time. Set it to the same value on all nodes",
+    ),
+    key(
         "storage.compaction_delay",
         Text("5m"),
         time(100, 24 * HOUR, |c, v| c.compaction.delay = v),

@@ -4,6 +4,7 @@ mod basics;
 mod compacted;
 mod concurrency;
 mod durability;
+mod erasure;
 mod exhaustive;
 mod faults;
 mod foreign_content;

@@ -108,7 +108,8 @@ impl Model {
             61..66 => self.truncate(),
             66..72 => self.retain(),
             72..79 => self.look_up(),
-            79..82 => self.dir().run_maintenance(),
+            79..81 => self.dir().run_maintenance(),
+            81..82 => self.erase(),
             82..86 => self.crash(ShutdownKind::MachineCrash),
             86..89 => self.crash(ShutdownKind::ProcessCrash),
             89..92 => self.restart(),
@@ -176,6 +177,11 @@ impl Model {
             return self.log().sync().map(drop);
         }
         sync_round(self.dir(), &self.log)
+    }
+
+    fn erase(&mut self) {
+        self.dir().erase_copies().unwrap();
+        self.log().reader().erase_reused_files().unwrap();
     }
 
     fn roll(&mut self) {

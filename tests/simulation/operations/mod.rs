@@ -4,6 +4,7 @@ mod addresses;
 mod clocks;
 mod compaction;
 mod crashes;
+mod erasure;
 mod hangs;
 mod peers;
 mod readiness;

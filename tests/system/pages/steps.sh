@@ -169,7 +169,7 @@ prepare() {
             -addext basicConstraints=CA:FALSE
         ;;
     zones) members 1 2 3; ready 1 2 3 ;;
-    sizing | monitoring | upgrades | tiered-storage | snapshots) serve 1; ready 1; fill ;;
+    sizing | monitoring | upgrades | tiered-storage | snapshots | erasure) serve 1; ready 1; fill ;;
     backups) serve 1 --bucket-tail-interval 1s; ready 1; fill ;;
     disks)
         members 1 2 3; ready 1 2 3; fill; eventually has_record cup

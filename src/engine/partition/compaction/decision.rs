@@ -12,7 +12,8 @@ pub struct CompactFacts {
     pub before: u64,
     /// True if there are no records from `before` on.
     pub is_quiet: bool,
-    /// Records before this offset are older than `max.compaction.lag.ms`.
+    /// Records before this offset are older than `max.compaction.lag.ms`, or than the deadline for
+    /// erasure allows.
     pub overdue_before: u64,
     /// Records before this offset are older than [`Self::DIRTY_MS`].
     pub late_before: u64,

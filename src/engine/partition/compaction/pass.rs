@@ -103,8 +103,13 @@ impl Pass {
         let end = between_entries(reader, pass.noted.end)?.max(reader.compacted_end());
         pass.files = ranges(reader, log().log_start(), end).into();
         if !has_new {
-            // No new record can replace an earlier record, so only tombstones are to be removed.
-            pass.files.retain(|range| has_deletable(reader, goal, range));
+            // No new record can replace an earlier record, so only tombstones and the records
+            // before the log start are to be removed.
+            let log_start = log().status.log_start;
+            let has_deleted = reader.has_compacted_before(log_start)?;
+            pass.files.retain(|range| {
+                (has_deleted && range.contains(&log_start)) || has_deletable(reader, goal, range)
+            });
         }
         Ok(pass)
     }

@@ -174,6 +174,12 @@ impl Compaction {
         *self.lock() = true;
     }
 
+    /// Keeps the log from being closed until the guard is dropped. Returns `None` if it is closed.
+    pub(in crate::storage) fn keep_open(&self) -> Option<MutexGuard<'_, bool>> {
+        let is_closed = self.lock();
+        if *is_closed { None } else { Some(is_closed) }
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, bool> {
         // After a panic, the part is as before: it is replaced at the end of each change.
         self.is_closed.lock().unwrap_or_else(PoisonError::into_inner)

@@ -9,6 +9,8 @@
 //! maintenance thread [reclaims](RedoLog::reclaim) the full one: it syncs the segments, and then
 //! empties the file. If both files or the disk are full, rounds sync the segments themselves.
 //!
+//! An emptied file keeps its bytes until new frames or [`RedoLog::erase`] overwrite them.
+//!
 //! After a crash, the replay writes the bytes into the segments again before any log is opened. So
 //! the recovery of a log cannot tell which file was synced, and knows nothing of the redo log.
 //!
@@ -85,6 +87,8 @@ struct RedoFile {
     salt: FileSalt,
     /// Position of the next frame.
     position: u64,
+    /// The file has only zeros from this position on.
+    used_end: u64,
     /// Length of the file.
     allocated: u64,
     /// The segments of the frames. The references are weak, so that the redo log keeps no file from
@@ -199,6 +203,32 @@ impl RedoLog {
         self.context.failure.check()
     }
 
+    /// Empties each file that has had frames, and overwrites their bytes. Rounds continue in the
+    /// other file meanwhile.
+    ///
+    /// # Errors
+    /// Any error is final, unless the disk is full.
+    pub(super) fn erase(&self) -> Result<()> {
+        let _reclaiming = self.reclaiming.lock().expect("no thread panics with the lock");
+        // The current file comes last, so that the rounds change their file only once.
+        let used: Vec<_> = {
+            let Files { writable, full } = &*self.lock_files();
+            let files = full.iter().chain(writable.iter().rev());
+            files.filter(|file| file.used_end > 0).map(|file| file.salt).collect()
+        };
+        for salt in used {
+            let mut file = self.lock_files().remove(salt);
+            // DURABILITY: the segments have the bytes of all frames, and the file has another salt,
+            // durably, before any byte is overwritten. A crash then leaves no frame that counts.
+            file.sync_segments(&self.context)?;
+            file.empty(&self.context)?;
+            let erased = file.erase(&self.context);
+            self.lock_files().writable.push_back(file);
+            erased?;
+        }
+        Ok(())
+    }
+
     /// Syncs the segments of all frames, and deletes the files. So a directory that was closed has
     /// all entries in its segments.
     ///
@@ -241,6 +271,15 @@ impl Files {
         Ok(None)
     }
 
+    /// Removes the file with a salt. The caller holds the lock under which salts change.
+    fn remove(&mut self, salt: FileSalt) -> RedoFile {
+        if let Some(at) = self.full.iter().position(|file| file.salt == salt) {
+            return self.full.remove(at);
+        }
+        let at = self.writable.iter().position(|file| file.salt == salt);
+        at.and_then(|at| self.writable.remove(at)).expect("a file is either full or writable")
+    }
+
     /// Ends the writes to the current file.
     fn switch(&mut self) {
         self.full.extend(self.writable.pop_front());
@@ -252,7 +291,7 @@ impl RedoFile {
         let salt = FileSalt::random(&*context.fs);
         let path = context.root.join(DIR).join(salt.file_name());
         let file = context.fs.open(&path, OpenMode::Create).at("create", &path)?;
-        Ok(Self { file, salt, position: 0, allocated: 0, segments: BTreeMap::new() })
+        Ok(Self { file, salt, position: 0, used_end: 0, allocated: 0, segments: BTreeMap::new() })
     }
 
     fn path(&self, context: &Context) -> PathBuf {
@@ -302,6 +341,7 @@ impl RedoFile {
             return Err(context.fail_removed(&self.path(context)));
         }
         self.position = end;
+        self.used_end = self.used_end.max(end);
         Ok(())
     }
 
@@ -333,6 +373,16 @@ impl RedoFile {
         context.sync_dir(&context.root.join(DIR))?;
         self.position = 0;
         self.segments.clear();
+        Ok(())
+    }
+
+    /// Overwrites the former frames of an empty file, durably.
+    fn erase(&mut self, context: &Context) -> Result<()> {
+        assert_eq!(self.position, 0, "a file with frames must not be overwritten");
+        let path = self.path(context);
+        context.overwrite(&*self.file, 0..self.used_end, &path)?;
+        self.file.sync().map_err(|error| context.fail("sync", &path, error))?;
+        self.used_end = 0;
         Ok(())
     }
 }
