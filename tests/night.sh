@@ -23,6 +23,7 @@ job_simulation() {
 
 job_scripts() {
     QUIPU_SIM_SEEDS=4 step 'nodes with scripts' suite simulation --skip random::
+    QUIPU_SIM_SEEDS=4 step 'long scripts' suite simulation --ignored
 }
 
 job_power-cuts() {
