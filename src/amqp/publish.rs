@@ -15,6 +15,7 @@ use quipu_api::exchange::message::{BCC, CC, DELIVERY_TIME, Message, bcc_header, 
 use quipu_api::exchange::publish::{Address, delivery_time};
 use quipu_api::exchange::publisher::Storing;
 use quipu_api::gate::{Destinations, WriteTurn};
+use quipu_api::group::arguments::TTL_MS_MAX;
 use quipu_api::peer::Backoff;
 use quipu_api::{Error, Freshness};
 use quipu_engine::cluster::command::Exchange;
@@ -22,7 +23,6 @@ use quipu_protocol::proto::v1::{Header, LogRecord};
 use quipu_protocol::types::{DELIVER_AT, EXPIRES_AT, now_ms};
 use tokio::time::Instant;
 
-use super::arguments::TTL_MS_MAX;
 use super::assembler::{BODY_BYTES_MAX, Content};
 use super::channel::Held;
 use super::client::Client;

@@ -7,6 +7,7 @@
 //! The arguments of a binding need no list: they are the headers to match, whatever their names.
 
 use quipu_api::exchange::message::{DELIVERY_TIME, Message};
+use quipu_api::group::arguments::is_honored;
 use quipu_protocol::types::TIME_MS_MIN;
 
 use super::arguments::invalid;
@@ -16,20 +17,6 @@ use super::codec::{Method, Table, Value};
 use super::exception::{Code, Exception};
 use super::timeout;
 
-const QUEUE_ARGUMENTS: [&str; 12] = [
-    timeout::ARGUMENT,
-    "x-dead-letter-exchange",
-    "x-dead-letter-routing-key",
-    "x-dead-letter-strategy",
-    "x-delivery-limit",
-    "x-expires",
-    "x-max-length",
-    "x-max-priority",
-    "x-message-ttl",
-    "x-overflow",
-    "x-queue-type",
-    "x-single-active-consumer",
-];
 const CONSUMER_ARGUMENTS: [&str; 2] = [timeout::ARGUMENT, "x-priority"];
 const EXCHANGE_ARGUMENTS: [&str; 2] = ["alternate-exchange", "x-delayed-type"];
 
@@ -172,7 +159,8 @@ fn of_queue(name: &str, value: &Value) -> Support {
         | "x-delayed-retry-max"
         | "x-message-deduplication" => Support::Accepted,
         timeout::ARGUMENT => of_timeout(value),
-        _ => listed(name, &QUEUE_ARGUMENTS),
+        _ if is_honored(name) => Support::Accepted,
+        _ => listed(name, &[]),
     }
 }
 

@@ -11,7 +11,7 @@ use super::codec::{Table, Value};
 use super::exception::{Code, Exception};
 
 /// The argument of a queue or of a consumer with the timeout, in milliseconds.
-pub(super) const ARGUMENT: &str = "x-consumer-timeout";
+pub(super) const ARGUMENT: &str = quipu_api::group::arguments::CONSUMER_TIMEOUT;
 
 /// Returns the timeout in these arguments, in milliseconds. 0 turns it off.
 pub(super) fn given_ms(arguments: &Table) -> Option<u64> {

@@ -11,7 +11,8 @@
 //!
 //! | layer | module | purpose |
 //! |---|---|---|
-//! | entry | `gate` | admits callers, and checks their permissions |
+//! | entry | `change` | finds out what a request would lose, and lists definitions |
+//! | | `gate` | admits callers, and checks their permissions |
 //! | features | `consume` | streams of records for groups and single clients |
 //! | | `transaction` | changes in several partitions that become visible together |
 //! | | `group` | creates, alters and deletes groups and queues, and commits offsets |
@@ -60,6 +61,7 @@
 
 pub mod access;
 pub mod bucket;
+pub mod change;
 pub mod clients;
 pub mod clock;
 pub mod cluster;

@@ -477,6 +477,21 @@ impl Settings {
         Ok(self)
     }
 
+    /// Returns the values that a request has set, or that differ from the `defaults`.
+    pub(crate) fn chosen(&self, defaults: &Self) -> HashMap<String, String> {
+        let mut chosen = self.show();
+        chosen.remove(LAST_MOVE_TASK);
+        for row in SETTINGS {
+            let Storage::Field { reset, .. } = row.storage else { continue };
+            let mut config = self.config;
+            reset(&mut config, &defaults.config);
+            if config == self.config && !self.texts.contains_key(row.name) {
+                chosen.remove(row.name);
+            }
+        }
+        chosen
+    }
+
     /// Returns the settings for a response: all fields, and the texts that are set.
     pub fn show(&self) -> HashMap<String, String> {
         let fields = SETTINGS.iter().filter(|row| matches!(row.storage, Storage::Field { .. }));

@@ -1,6 +1,7 @@
 //! Administrative calls for topics, nodes and groups, in a convenient form. [`Client::call`] makes
 //! all others.
 
+mod changes;
 mod exchanges;
 mod groups;
 

@@ -78,6 +78,7 @@ use tonic::{Code, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 use super::decode::{decode, item_bytes};
+use crate::change;
 use crate::decode::BoundedProduce;
 
 /// The response to a call.
@@ -364,6 +365,10 @@ fn dispatch(call: Call) -> Answering {
             Some(kafka) => (kafka.0)(request).await,
             None => Err(Error::Precondition("kafka.enabled is false on this node".to_owned())),
         }),
+        Method::PlanChange => with_caller!(call, change::plan),
+        Method::ApplyChange => with_caller!(call, change::apply),
+        Method::ListDefinitions => with_caller!(call, quipu_api::change::definitions::list),
+        Method::CreateAmqpQueue => with_caller!(call, gate::create_amqp_queue),
         Method::CreateUser => unary!(call, user::create),
         Method::ListUsers => list!(call, user::list),
         Method::AlterUser => unary!(call, user::alter),
@@ -669,12 +674,16 @@ async fn admit(
         let wait_max = quota_wait_max(RequestContext::of(request.headers()));
         permit.slot = caller.throttle().begin_call(wait_max).await?;
     } else if method.is_about_users() {
-        // Without TLS, any client could create a user for itself, and would be an administrator
-        // once the cluster begins to use TLS.
-        let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
-        return Err(Error::Precondition(text.to_owned()));
+        return Err(users_need_tls());
     }
     Ok((caller, permit))
+}
+
+/// Refuses a call about users without TLS. Any client could create a user for itself, and would be
+/// an administrator once the cluster begins to use TLS.
+pub(super) fn users_need_tls() -> Error {
+    let text = "without tls.dir, the cluster has no users: see `quipu keygen --help`";
+    Error::Precondition(text.to_owned())
 }
 
 /// Logs in the client of a call, with its token or else with its client certificate.

@@ -3,6 +3,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `calls` | admits and counts each call, and finds its function in [`quipu_api`] |
+//! | `change` | the calls that plan and apply the request of another call |
 //! | `open_calls` | health and reflection, which need no token |
 //! | `decode` | limits the memory of decoded requests |
 
@@ -11,5 +12,6 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 pub mod calls;
+mod change;
 mod decode;
 pub mod open_calls;

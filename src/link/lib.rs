@@ -15,6 +15,7 @@
 //! | `origin` | the other side: sends topics and logs to other clusters |
 //! | `progress` | the other side: knows what other clusters have copied and still need |
 //! | `calls` | creates, lists, changes and deletes links |
+//! | `loss` | what the deletion of a link or of a mirror would lose |
 //! | `follow` | creates and changes the mirror topics of links |
 //! | `standby/` | synchronization, switchover and failover |
 //!
@@ -29,6 +30,7 @@
 pub mod calls;
 pub mod describe;
 pub(crate) mod follow;
+pub mod loss;
 mod mirror;
 pub mod origin;
 pub mod progress;

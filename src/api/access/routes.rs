@@ -15,7 +15,7 @@ use crate::names::shown_route;
 
 /// Returns the routes through which a user would keep an access that it loses with a change, and
 /// a description of each. `after` is `None` if the user is deleted.
-pub(super) fn outliving(
+pub(crate) fn outliving(
     state: &State,
     before: &User,
     after: Option<&User>,

@@ -33,6 +33,19 @@ pub async fn create(
     request: api::CreateUserRequest,
     call: RequestContext,
 ) -> Result<api::CreateUserResponse, Error> {
+    let user = user_of(request)?;
+    let create = |known: Option<User>| match known {
+        // The command was applied, but its response was lost.
+        Some(known) if is_same(&known, &user) => Ok(Some(known)),
+        Some(known) => Err(AccessError::UserExists(known.name).into()),
+        None => Ok(Some(user.clone())),
+    };
+    let (created, _) = change(context, &user.name, RouteAction::Keep, call, create).await?;
+    Ok(api::CreateUserResponse { user: created.as_ref().map(shown) })
+}
+
+/// Checks and converts the request for a new user.
+pub fn user_of(request: api::CreateUserRequest) -> Result<User, Error> {
     check_name(&request.name)?;
     // The name is reserved for the built-in administrator.
     if request.name == ADMIN {
@@ -48,14 +61,7 @@ pub async fn create(
         unique_name: new_unique_name(&request.name),
     };
     check_counts(&user)?;
-    let create = |known: Option<User>| match known {
-        // The command was applied, but its response was lost.
-        Some(known) if is_same(&known, &user) => Ok(Some(known)),
-        Some(known) => Err(AccessError::UserExists(known.name).into()),
-        None => Ok(Some(user.clone())),
-    };
-    let (created, _) = change(context, &request.name, RouteAction::Keep, call, create).await?;
-    Ok(api::CreateUserResponse { user: created.as_ref().map(shown) })
+    Ok(user)
 }
 
 /// Lists a page of the users, by name.
@@ -227,11 +233,17 @@ async fn change(
     }
 }
 
-fn undecided_routes(user: &str, routes: &[String]) -> Error {
+/// Lists the first routes, and counts the others.
+pub(crate) fn some_routes(routes: &[String]) -> String {
     let mut list = routes[..routes.len().min(LISTED_ROUTES_MAX)].join(", ");
     if routes.len() > LISTED_ROUTES_MAX {
         list += &format!(" and {} more", routes.len() - LISTED_ROUTES_MAX);
     }
+    list
+}
+
+pub(crate) fn undecided_routes(user: &str, routes: &[String]) -> Error {
+    let list = some_routes(routes);
     Error::Precondition(format!(
         "nothing was changed; add --keep-routes, or --unbind to remove these routes, which would \
          keep delivering records without the permissions of {user}: {list}"

@@ -64,6 +64,8 @@ impl Availability {
             M::GetDefinitions | M::GetWriters | M::Pull | M::ReportMirrors => Self::UnlessStandby,
             // A standby deletes only the topics that it has set aside: see `State::check_fence`.
             M::DeleteTopic if reads_standby => Self::Always,
+            // The call that it contains decides.
+            M::ApplyChange if reads_standby => Self::Always,
             M::Consume if reads_standby => Self::Always,
             _ if reads_standby && method.is_read_only() => Self::Always,
             _ => Self::OnlyPrimary,

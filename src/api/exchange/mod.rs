@@ -64,19 +64,24 @@ pub async fn delete(
     api::DeleteExchangeRequest { name, force }: api::DeleteExchangeRequest,
     call: RequestContext,
 ) -> Result<api::DeleteExchangeResponse, Error> {
-    convert::check_name(&name)?;
-    if Exchange::predeclared(&name).is_some() {
-        return Err(Error::Precondition(format!(
-            "exchange {name:?} always exists; remove its bindings instead"
-        )));
-    }
-    if context.state(Freshness::Linearizable).await?.exchanges().get(&name).is_none() {
-        return Err(Rejection::UnknownExchange(name).into());
-    }
+    check_deletable(&*context.state(Freshness::Linearizable).await?, &name)?;
     let delete = CommandKind::DeleteExchange(DeleteExchange { name: name.clone(), force });
     let is_deleted = |state: &State| state.exchanges().get(&name).is_none();
     context.propose_until(call.deadline, delete, is_deleted).await?;
     Ok(api::DeleteExchangeResponse {})
+}
+
+pub(crate) fn check_deletable(state: &State, name: &str) -> Result<(), Error> {
+    convert::check_name(name)?;
+    if Exchange::predeclared(name).is_some() {
+        return Err(Error::Precondition(format!(
+            "exchange {name:?} always exists; remove its bindings instead"
+        )));
+    }
+    if state.exchanges().get(name).is_none() {
+        return Err(Rejection::UnknownExchange(name.to_owned()).into());
+    }
+    Ok(())
 }
 
 /// Serves a Bind request.
@@ -227,7 +232,8 @@ pub fn binding_of(given: Option<api::Binding>) -> Result<Binding, Error> {
     })
 }
 
-fn shown(exchange: &Exchange) -> api::Exchange {
+/// Converts an exchange for clients.
+pub fn shown(exchange: &Exchange) -> api::Exchange {
     let kind = match exchange.kind() {
         ExchangeKind::Direct => ExchangeType::Direct,
         ExchangeKind::Fanout => ExchangeType::Fanout,

@@ -5,12 +5,13 @@ use quipu_engine::cluster::command::{Placement, User};
 use quipu_engine::group::Group;
 use quipu_protocol::proto::access::REDRIVE_POLICY_KEY;
 use quipu_protocol::proto::{UnaryRequest, v1 as api};
+use quipu_protocol::types::Level;
 
 use super::authorized::need;
 use super::{Authorized, Caller, to};
 use crate::access::{dead_letter_queue_in, user};
 use crate::clients::audit::Change;
-use crate::group::{admin, offsets, subscribe};
+use crate::group::{admin, arguments, offsets, queues, subscribe};
 use crate::peer::RequestContext;
 use crate::progress::{lag, partitions};
 use crate::queue::declared::check_topic_not_exclusive;
@@ -167,6 +168,24 @@ pub async fn unbind(
         }
     }
     exchange::unbind(context, request, call).await
+}
+
+/// Serves a CreateAmqpQueue request, whose arguments can need further permissions.
+pub async fn create_amqp_queue(
+    context: &Context,
+    caller: &Caller,
+    request: api::CreateAmqpQueueRequest,
+    call: RequestContext,
+) -> Result<api::CreateAmqpQueueResponse, Error> {
+    let declaration = request.declaration.unwrap_or_default();
+    let queue = arguments::queue_of(&declaration, context.level() >= Level::SECOND)?;
+    if queue.name != request.name {
+        return Err(Error::field("name", format!("{}, as the declaration implies", queue.name)));
+    }
+    caller.check_new_queue(&queue).await?;
+    queues::create(context, &queue, &request.own_topic.unwrap_or_default(), None, call).await?;
+    let group = admin::definition(&context.node().state(), &queue);
+    Ok(api::CreateAmqpQueueResponse { group: Some(group) })
 }
 
 /// Fails if a client fetches from an exclusive queue. Other nodes fetch for the queue's owner.

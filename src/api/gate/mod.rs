@@ -76,7 +76,9 @@ use quipu_protocol::tls::NodeTls;
 
 pub use self::authorized::{Authorized, NamesObject};
 pub use self::caller::{Caller, NO_NEEDS, Origin, ReadTurn, WriteTurn};
-pub use self::calls::{Call, check_fetch, produce_conditionally, subscribe, unbind};
+pub use self::calls::{
+    Call, check_fetch, create_amqp_queue, produce_conditionally, subscribe, unbind,
+};
 pub use self::groups::GroupStore;
 pub use self::publish::{Destinations, Outbox};
 pub use self::queues::{HeldReceipt, Leased, QueueSource};

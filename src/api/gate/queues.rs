@@ -57,17 +57,7 @@ impl Caller {
         owner: Option<Member>,
         call: RequestContext,
     ) -> Result<Option<Membership>, Error> {
-        self.check(&Need::new(Permission::Manage, Object::NewTopic, &queue.name)).await?;
-        if queue.name.starts_with(LINK_GROUP_PREFIX) {
-            // Another cluster can need this name for its group, and could then copy no topic.
-            self.check(&need::<to::UseGroup>(&queue.name)).await?;
-        }
-        if let Some(route) = &queue.settings().dead_letter_route {
-            // The cluster reads and publishes the dead letters on behalf of this client.
-
-            self.check(&need::<to::Read>(&queue.name)).await?;
-            self.check(&need::<to::Write>(&routes::destination_of(route))).await?;
-        }
+        self.check_new_queue(queue).await?;
         let logged = api::CreateGroupRequest {
             name: queue.name.clone(),
             mode: api::GroupMode::Queue.into(),
@@ -84,6 +74,22 @@ impl Caller {
         let change = self.begin_queue_change(queue, &logged);
         let topic = api::OwnTopic::default();
         Change::end(change, queues::create(self.context(), queue, &topic, owner, call).await)
+    }
+
+    /// Checks the permissions for the declaration of a new queue.
+    pub(super) async fn check_new_queue(&self, queue: &Group) -> Result<(), Error> {
+        self.check(&Need::new(Permission::Manage, Object::NewTopic, &queue.name)).await?;
+        if queue.name.starts_with(LINK_GROUP_PREFIX) {
+            // Another cluster can need this name for its group, and could then copy no topic.
+            self.check(&need::<to::UseGroup>(&queue.name)).await?;
+        }
+        if let Some(route) = &queue.settings().dead_letter_route {
+            // The cluster reads and publishes the dead letters on behalf of this client.
+
+            self.check(&need::<to::Read>(&queue.name)).await?;
+            self.check(&need::<to::Write>(&routes::destination_of(route))).await?;
+        }
+        Ok(())
     }
 
     /// Returns true if a queue for direct replies exists. Its random name is the permission.

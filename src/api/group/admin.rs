@@ -38,12 +38,13 @@ use crate::queue::declared::{check_not_exclusive, check_topic_not_exclusive};
 use crate::{Context, Error, Freshness, convert};
 
 pub const SESSION_TIMEOUT_MS: u32 = 30_000;
+pub const WEBHOOK_BREAKER_FAILURES: u32 = webhook::BREAKER_FAILURES;
 const SESSION_TIMEOUT_MS_MIN: u32 = 2_000;
 const SESSION_TIMEOUT_MS_MAX: u32 = 3_600_000;
 /// Time limit for the lags of members.
 const LAG_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum of a queue's `failures_max`.
-const ATTEMPTS_MAX: u32 = 1_000;
+pub const ATTEMPTS_MAX: u32 = 1_000;
 
 /// Serves a CreateGroup request: validates the group, resolves its start to an offset in each
 /// existing partition, and stores the group in the metadata. With `validate_only`, returns the
@@ -145,6 +146,11 @@ pub async fn hold_records(
         }
     }
     Ok(())
+}
+
+/// Checks the request for a new group as far as that is possible without the metadata.
+pub fn check_request(request: &api::CreateGroupRequest) -> Result<(), Error> {
+    Ok(group_of(request, StartOffset::Earliest(true), None)?.check_subscriptions()?)
 }
 
 /// Creates the group of a request, without its start offsets.
@@ -467,8 +473,7 @@ fn timeout_of(queue: &Group, given_ms: Option<u64>) -> Result<Option<ProcessingT
 /// Describes a group without its partitions.
 pub(super) async fn settings_of(context: &Context, name: &str) -> Result<api::Group, Error> {
     let (state, group) = find_group(context, name).await?;
-    let (group, _) = shown(&state, &group, "")?;
-    Ok(api::Group { partitions: Vec::new(), ..group })
+    Ok(api::Group { members: shown_members(&group), ..definition(&state, &group) })
 }
 
 /// Serves a DeleteGroup request. Like [`delete`], but a share group requires `force`, because only
@@ -533,6 +538,22 @@ pub(crate) async fn delete(
 /// Converts a group for clients, with a page of its partitions. Returns the token of the next page.
 fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, String), Error> {
     let start = parse_partition_token(page_token)?;
+    let partitions = partitions::all(state, group).into_iter();
+    let partitions = partitions
+        .skip_while(|partition| (partition.topic.as_str(), partition.target.partition) < start);
+    let partitions = partitions.map(|partition| {
+        let topic = partition.target.topic();
+        let number = partition.target.partition;
+        shown_partition(partition.topic, number, group.assignment(topic, number))
+    });
+    let mut described = api::Group { members: shown_members(group), ..definition(state, group) };
+    let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
+    described.partitions = partitions;
+    let next = next.map(|next| partition_token(&next.topic, next.partition));
+    Ok((described, next.unwrap_or_default()))
+}
+
+fn shown_members(group: &Group) -> Vec<api::GroupMember> {
     let members = group.consumers().map(|member| api::GroupMember {
         member_id: member.id.uuid().to_string(),
         instance_id: member.instance.clone(),
@@ -544,25 +565,28 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         lag: None,
         stalled_since_ms: 0,
     });
-    let partitions = partitions::all(state, group).into_iter();
-    let partitions = partitions
-        .skip_while(|partition| (partition.topic.as_str(), partition.target.partition) < start);
-    let partitions = partitions.map(|partition| {
-        let topic = partition.target.topic();
-        let number = partition.target.partition;
-        shown_partition(partition.topic, number, group.assignment(topic, number))
-    });
-    let mut described = api::Group {
+    members.collect()
+}
+
+/// Converts a group for clients, without its members and partitions.
+pub(crate) fn definition(state: &State, group: &Group) -> api::Group {
+    let own_topics = state.own_topics(group).map(|topic| topic.name.clone()).collect();
+    api::Group { own_topics, ..shown_settings(group) }
+}
+
+/// Converts the part of a group that does not depend on other objects.
+pub(super) fn shown_settings(group: &Group) -> api::Group {
+    api::Group {
         name: group.name.clone(),
         id: group.id.uuid().to_string(),
         mode: shown_mode(group).into(),
         topics: group.topics.clone(),
-        own_topics: state.own_topics(group).map(|topic| topic.name.clone()).collect(),
+        own_topics: Vec::new(),
         start: group.start.offset.clone().map(to_offset_spec),
         session_timeout_ms: group.session_timeout_ms,
         idle_expiry_ms: group.expire_after_idle_ms,
         generation: group.generation,
-        members: members.collect(),
+        members: Vec::new(),
         partitions: Vec::new(),
         max_attempts: group.mode().is_queue().then_some(match group.settings().failures_max {
             0 => FAILURES_MAX,
@@ -584,11 +608,7 @@ fn shown(state: &State, group: &Group, page_token: &str) -> Result<(api::Group, 
         processing_timeout_ms: group
             .serves_amqp()
             .then(|| group.settings().processing_timeout.map_or(0, |timeout| timeout.ms)),
-    };
-    let (partitions, next) = Page::beside(&described).take(partitions, usize::MAX);
-    described.partitions = partitions;
-    let next = next.map(|next| partition_token(&next.topic, next.partition));
-    Ok((described, next.unwrap_or_default()))
+    }
 }
 
 fn shown_declaration(declaration: Declaration) -> api::Declaration {
@@ -598,6 +618,7 @@ fn shown_declaration(declaration: Declaration) -> api::Declaration {
         name,
         exclusive: declaration.is_exclusive,
         auto_delete: declaration.is_auto_deleted,
+        transient: declaration.is_transient,
         arguments: arguments.into_iter().collect(),
     }
 }

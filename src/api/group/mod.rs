@@ -7,11 +7,13 @@
 //! | Subscribe, Unsubscribe | `subscribe` |
 //! | TraceRecord | `trace` |
 //!
+//! `arguments` reads the arguments with which AMQP declares a queue.
 //! `queues` creates, purges and deletes queues for all protocols. `cleanup` deletes the offsets of
 //! deleted groups, and `removals` finished subscriptions. `webhook` checks the settings of
 //! webhooks, and `measure` measures all groups in the partitions that this node leads.
 
 pub mod admin;
+pub mod arguments;
 pub(crate) mod cleanup;
 pub mod measure;
 pub mod offsets;

@@ -311,24 +311,36 @@ pub async fn alter(
     call: RequestContext,
 ) -> Result<api::AlterTopicResponse, Error> {
     loop {
-        let alter = altered(context, &request).await?;
-        let id = alter.id;
-        match context.propose(CommandKind::AlterTopic(alter)).await {
-            // Another request has changed the topic in the meantime.
-            Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {
-                context.try_catch_up().await;
-            }
-            altered => {
-                altered?;
-                let topic = Some(describe_topic(context, id).await?);
-                return Ok(api::AlterTopicResponse { topic });
-            }
+        if let Some(response) = try_alter(context, altered(context, &request).await?, call).await? {
+            return Ok(response);
+        }
+    }
+}
+
+/// Proposes a command. Returns `None` if another request has changed the topic in the meantime.
+pub(crate) async fn try_alter(
+    context: &Context,
+    alter: AlterTopic,
+    call: RequestContext,
+) -> Result<Option<api::AlterTopicResponse>, Error> {
+    let id = alter.id;
+    match context.propose(CommandKind::AlterTopic(alter)).await {
+        Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {
+            context.try_catch_up().await;
+            Ok(None)
+        }
+        altered => {
+            altered?;
+            Ok(Some(api::AlterTopicResponse { topic: Some(describe_topic(context, id).await?) }))
         }
     }
 }
 
 /// Returns the command for a new configuration.
-async fn altered(context: &Context, request: &api::AlterTopicRequest) -> Result<AlterTopic, Error> {
+pub(crate) async fn altered(
+    context: &Context,
+    request: &api::AlterTopicRequest,
+) -> Result<AlterTopic, Error> {
     let found = context.lookup(&request.name, "").await?;
     let Topic { id, config: previous, settings: previous_settings, .. } = found.topic();
     // A retention would delete the owner's messages.
@@ -495,7 +507,7 @@ pub async fn delete(
 
 /// Refuses to delete a mirror that its link would copy again while Kafka clients read it. Without
 /// any error, they could keep their old offsets, or ignore the new leaders (librdkafka issue 4898).
-fn check_may_copy_again(state: &State, topic: &Topic) -> Result<(), Error> {
+pub(crate) fn check_may_copy_again(state: &State, topic: &Topic) -> Result<(), Error> {
     let Some(link) = state.link_of(topic) else { return Ok(()) };
     if link.excludes(link.original_name(&topic.name)) {
         return Ok(());

@@ -218,7 +218,7 @@ fn limits_and_routes(queue: &Group) -> Vec<String> {
 }
 
 fn declared(declaration: &Declaration) -> String {
-    let Declaration { virtual_host, name, exclusive, auto_delete, arguments } = declaration;
+    let Declaration { virtual_host, name, exclusive, auto_delete, arguments, .. } = declaration;
     let mut line =
         format!("declared with AMQP as {name:?} in virtual host {}", virtual_host.escape_debug());
     if *exclusive {

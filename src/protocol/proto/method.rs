@@ -118,6 +118,7 @@ impl Method {
 
     /// Returns true if the call changes topics, groups, users, links or nodes. Calls that store,
     /// read or acknowledge records do not count, nor do the reports that links send all the time.
+    /// For ApplyChange, the call that it contains counts.
     pub fn is_administrative(self) -> bool {
         let is_routine = matches!(
             self,
@@ -138,7 +139,7 @@ impl Method {
                 | Self::Pull
                 | Self::GetDefinitions
         );
-        !is_routine && self.is_public() && !self.is_read_only()
+        !is_routine && self != Self::ApplyChange && self.is_public() && !self.is_read_only()
     }
 
     /// Returns the names of the service and the method, like `LogService/Produce`.
@@ -186,8 +187,23 @@ mod tests {
             all.map(|method| method.name().split('/').nth(1).unwrap())
         };
         let adds = [
-            "Add", "Consume", "Create", "Delete", "Detach", "Drop", "Failover", "Produce",
-            "Publish", "Recover", "Redrive", "Reset", "Restore", "Skip", "Work", "Write",
+            "Add",
+            "ApplyChange",
+            "Consume",
+            "Create",
+            "Delete",
+            "Detach",
+            "Drop",
+            "Failover",
+            "Produce",
+            "Publish",
+            "Recover",
+            "Redrive",
+            "Reset",
+            "Restore",
+            "Skip",
+            "Work",
+            "Write",
         ];
         for name in of(Idempotency::Once) {
             assert!(adds.iter().any(|verb| name.starts_with(verb)), "{name} can be repeated");

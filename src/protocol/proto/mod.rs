@@ -5,6 +5,7 @@
 //! encoded. [`crate::batch`] validates the contents of such a slice.
 
 pub mod access;
+mod change;
 pub mod error;
 mod finding;
 #[cfg(feature = "server")]
@@ -23,6 +24,7 @@ use std::sync::LazyLock;
 #[cfg(feature = "server")]
 use prost_reflect::DescriptorPool;
 
+pub use self::change::Plannable;
 pub use self::method::{Idempotency, Method, PeerRequest, UnaryRequest};
 pub use self::position::InvalidPosition;
 

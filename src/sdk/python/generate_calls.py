@@ -14,7 +14,8 @@ def _name_of(message: Any) -> str:
 
 
 directory = Path(sys.argv[1])
-sys.path.insert(0, str(directory.parent.parent))
+# The directory of this script has the package with the previous code, which must not be found.
+sys.path[0] = str(directory.parent.parent)
 modules = sorted(path.stem for path in directory.glob("*_pb2.py"))
 methods = [
     method

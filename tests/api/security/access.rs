@@ -388,6 +388,26 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
         Method::AbortTransaction => {
             one(&[Admin], &api::AbortTransactionRequest { id: "x".to_owned() })
         }
+        Method::PlanChange | Method::ApplyChange => {
+            let wrapped = |needs: &[Permission], change: api::Change| {
+                // Both requests have the change in the same field.
+                one(needs, &api::PlanChangeRequest { change: Some(change) })
+            };
+            let user = api::DeleteUserRequest { name: "nobody".to_owned(), ..Default::default() };
+            [
+                wrapped(&[Manage], api::DeleteTopicRequest { name: t(), id: no_id() }.into()),
+                wrapped(
+                    &[Group],
+                    api::AlterGroupRequest { group: g(), ..Default::default() }.into(),
+                ),
+                wrapped(&[Admin], user.into()),
+            ]
+            .concat()
+        }
+        Method::ListDefinitions => one(&[], &api::ListDefinitionsRequest::default()),
+        Method::CreateAmqpQueue => {
+            one(&[Admin], &api::CreateAmqpQueueRequest { name: t(), ..Default::default() })
+        }
         Method::CreateUser => one(&[Admin], &api::CreateUserRequest::default()),
         Method::ListUsers => one(&[], &api::ListUsersRequest::default()),
         Method::AlterUser => one(

@@ -18,7 +18,7 @@ const ENGINE_LAYERS: [&[&str]; 5] = [
 /// The layers of `src/api`, the highest first. A module may use only the modules that follow it, in
 /// its own layer and below, so the imports cannot form a cycle.
 const API_LAYERS: [&[&str]; 7] = [
-    &["gate"],
+    &["change", "gate"],
     &["consume", "transaction", "group", "topic", "queue", "exchange", "cluster"],
     &["write", "progress", "read"],
     &["access", "commands", "leaders", "lifetime"],

@@ -697,7 +697,9 @@ type Declaration struct {
 	// True if the queue is deleted when its last consumer leaves.
 	AutoDelete bool `protobuf:"varint,4,opt,name=auto_delete,json=autoDelete,proto3" json:"auto_delete,omitempty"`
 	// The arguments that have an effect, such as `x-message-ttl`.
-	Arguments     map[string]string `protobuf:"bytes,5,rep,name=arguments,proto3" json:"arguments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Arguments map[string]string `protobuf:"bytes,5,rep,name=arguments,proto3" json:"arguments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// True if the queue was declared as non-durable. It still survives restarts.
+	Transient     bool `protobuf:"varint,6,opt,name=transient,proto3" json:"transient,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -765,6 +767,13 @@ func (x *Declaration) GetArguments() map[string]string {
 		return x.Arguments
 	}
 	return nil
+}
+
+func (x *Declaration) GetTransient() bool {
+	if x != nil {
+		return x.Transient
+	}
+	return false
 }
 
 // A webhook: an HTTP endpoint that receives a POST request for each record of a queue. In
@@ -3619,14 +3628,15 @@ const file_quipu_v1_group_proto_rawDesc = "" +
 	"\bexchange\x18\x01 \x01(\tR\bexchange\x12$\n" +
 	"\vrouting_key\x18\x02 \x01(\tH\x00R\n" +
 	"routingKey\x88\x01\x01B\x0e\n" +
-	"\f_routing_key\"\x85\x02\n" +
+	"\f_routing_key\"\xa3\x02\n" +
 	"\vDeclaration\x12!\n" +
 	"\fvirtual_host\x18\x01 \x01(\tR\vvirtualHost\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
 	"\texclusive\x18\x03 \x01(\bR\texclusive\x12\x1f\n" +
 	"\vauto_delete\x18\x04 \x01(\bR\n" +
 	"autoDelete\x12B\n" +
-	"\targuments\x18\x05 \x03(\v2$.quipu.v1.Declaration.ArgumentsEntryR\targuments\x1a<\n" +
+	"\targuments\x18\x05 \x03(\v2$.quipu.v1.Declaration.ArgumentsEntryR\targuments\x12\x1c\n" +
+	"\ttransient\x18\x06 \x01(\bR\ttransient\x1a<\n" +
 	"\x0eArgumentsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8f\x01\n" +

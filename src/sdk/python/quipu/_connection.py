@@ -37,6 +37,7 @@ from ._settings import File, Pems, Token, addresses_of, is_literal, read_pems, r
 from ._window import Window
 from .v1 import (
     bucket_pb2,
+    change_pb2,
     cluster_pb2,
     exchange_pb2,
     group_pb2,
@@ -83,7 +84,7 @@ _PINGS = [
 ]
 _PING_FAILURE = re.compile("ping timeout|keepalive", re.IGNORECASE)
 _FILES = (
-    *(bucket_pb2, cluster_pb2, exchange_pb2, group_pb2, link_pb2, log_pb2),
+    *(bucket_pb2, change_pb2, cluster_pb2, exchange_pb2, group_pb2, link_pb2, log_pb2),
     *(queue_pb2, standby_pb2, topic_pb2, transaction_pb2, user_pb2),
 )
 _METHODS = {

@@ -310,6 +310,13 @@ export declare type Declaration = Message<"quipu.v1.Declaration"> & {
    * @generated from field: map<string, string> arguments = 5;
    */
   arguments: { [key: string]: string };
+
+  /**
+   * True if the queue was declared as non-durable. It still survives restarts.
+   *
+   * @generated from field: bool transient = 6;
+   */
+  transient: boolean;
 };
 
 /**

@@ -152,7 +152,7 @@ class DeadLetterRoute(_message.Message):
     def __init__(self, exchange: _Optional[str] = ..., routing_key: _Optional[str] = ...) -> None: ...
 
 class Declaration(_message.Message):
-    __slots__ = ("virtual_host", "name", "exclusive", "auto_delete", "arguments")
+    __slots__ = ("virtual_host", "name", "exclusive", "auto_delete", "arguments", "transient")
     class ArgumentsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -165,12 +165,14 @@ class Declaration(_message.Message):
     EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
     AUTO_DELETE_FIELD_NUMBER: _ClassVar[int]
     ARGUMENTS_FIELD_NUMBER: _ClassVar[int]
+    TRANSIENT_FIELD_NUMBER: _ClassVar[int]
     virtual_host: str
     name: str
     exclusive: bool
     auto_delete: bool
     arguments: _containers.ScalarMap[str, str]
-    def __init__(self, virtual_host: _Optional[str] = ..., name: _Optional[str] = ..., exclusive: _Optional[bool] = ..., auto_delete: _Optional[bool] = ..., arguments: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    transient: bool
+    def __init__(self, virtual_host: _Optional[str] = ..., name: _Optional[str] = ..., exclusive: _Optional[bool] = ..., auto_delete: _Optional[bool] = ..., arguments: _Optional[_Mapping[str, str]] = ..., transient: _Optional[bool] = ...) -> None: ...
 
 class Webhook(_message.Message):
     __slots__ = ("url", "secrets", "concurrency", "timeout_ms")
