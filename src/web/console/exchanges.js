@@ -1,9 +1,10 @@
 // The screens of exchanges, which route each published record to any number of queues.
 
 import { call, callPages } from './calls.js'
+import { askToChange } from './change.js'
 import { ask, button, h, link, table, terminal } from './elements.js'
 import { page } from './page.js'
-import { count, some } from './text.js'
+import { count } from './text.js'
 
 const TYPES = [
   ['EXCHANGE_TYPE_DIRECT', 'direct: the key of a record is that of the binding'],
@@ -58,7 +59,7 @@ export async function exchange(name) {
       h('small', {}, [`${typeOf(found)} exchange`, settingsOf(found)].filter(Boolean).join(' · ')),
       h('span.grow'),
       h('span.row', {}, button('Bind…', () => bind(found), 'go'),
-        button('Delete…', () => remove(name, outgoing), 'no'))),
+        button('Delete…', () => remove(name), 'no'))),
     h('h2', {}, 'Bindings'),
     bindingTable(outgoing, 'None, so no queue gets the records of this exchange.'),
     fromExchanges.length > 0 && [h('h2', {}, 'Gets records from'), bindingTable(fromExchanges)],
@@ -122,23 +123,19 @@ const bind = exchange => ask({
   } }),
 })
 
-const unbind = binding => ask({
+const unbind = binding => askToChange({
   title: `Unbind ${binding.destination} from ${binding.source}?`,
+  text: `${binding.destination} gets no further records through this binding.`,
   action: 'Unbind',
-  kind: 'no',
-  preview: async () => [`${binding.destination} gets no further records through this binding.`],
-  run: () => change('Unbind', { binding }),
+  changeOf: () => ({ unbind: { binding } }),
+  done: page.draw,
 })
 
-const remove = (name, bindings) => ask({
+const remove = name => askToChange({
   title: `Delete ${name}?`,
+  text: 'The queues keep their records.',
   action: 'Delete',
-  kind: 'no',
   confirmation: name,
-  preview: async () =>
-    [`It has ${some(bindings.length, 'binding')}. The queues keep their records.`],
-  run: async () => {
-    await call('ExchangeService/DeleteExchange', { name, force: true })
-    location.hash = 'exchanges'
-  },
+  changeOf: () => ({ delete_exchange: { name, force: true } }),
+  done: () => { location.hash = 'exchanges' },
 })

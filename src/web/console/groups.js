@@ -2,6 +2,7 @@
 
 import { address, recordsAt } from './address.js'
 import { call, callPages } from './calls.js'
+import { askToChange } from './change.js'
 import { ask, button, figures, h, link, report, table, terminal, time } from './elements.js'
 import { bindingsOf } from './exchanges.js'
 import { lastHour } from './history.js'
@@ -11,7 +12,7 @@ import { queue } from './queue.js'
 import { reset } from './reset.js'
 import { UNLIMITED } from './settings.js'
 import { subscriptions } from './subscriptions.js'
-import { count, duration, rate, some, sum } from './text.js'
+import { count, duration, rate, sum } from './text.js'
 import { longTransactions } from './transactions.js'
 
 const KINDS = {
@@ -176,7 +177,7 @@ export async function group(name) {
     h('span.row', {},
       isQueue(group) && button(group.paused ? 'Resume' : 'Pause', pause),
       button('Reset…', () => reset(name, shortName(name), offsets)),
-      button('Delete…', () => remove(group, offsets), 'no')))
+      button('Delete…', () => remove(group), 'no')))
   const transactions = await longTransactions(offsets.map(({ topic }) => topic))
   const hasFilters = !['GROUP_MODE_LINK', 'GROUP_MODE_CLASSIC'].includes(group.mode)
   const filters = hasFilters ? subscriptions(group, isQueue(group)) : []
@@ -185,26 +186,14 @@ export async function group(name) {
   return [title, transactions, content]
 }
 
-function remove(group, offsets) {
-  const total = field => sum(offsets, offset => Number(offset[field] ?? 0))
-  const state = isQueue(group)
-    ? `It has ${some(total('lag') + total('delayed'), 'unfinished record')} and `
-      + `${some(total('dead_letters'), 'dead letter')}.`
-    : `It has ${some(group.members.length, 'member')}, and its lag is `
-      + `${lagText(totalLag(offsets))}.`
-  ask({
-    title: `Delete the ${nounOf(group)} ${shortName(group.name)}?`,
-    text: `${state} Its offsets are deleted permanently. Its topics stay, but no longer keep `
-      + 'records for it.',
-    confirmation: group.name,
-    action: 'Delete',
-    kind: 'no',
-    run: async () => {
-      await call('GroupService/DeleteGroup', { group: group.name, force: true })
-      location.hash = `${nounOf(group)}s`
-    },
-  })
-}
+const remove = group => askToChange({
+  title: `Delete the ${nounOf(group)} ${shortName(group.name)}?`,
+  confirmation: group.name,
+  action: 'Delete',
+  // The plan names the other readers of the queue's topic.
+  changeOf: () => ({ delete_group: { group: group.name, force: true, with_shared_topics: true } }),
+  done: () => { location.hash = `${nounOf(group)}s` },
+})
 
 const nameOf = ({ member_id, instance_id, client_id }) =>
   instance_id || client_id || member_id.slice(0, 8)

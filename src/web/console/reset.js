@@ -1,10 +1,11 @@
 // The dialog that resets the offsets of a group or queue.
 
 import { callPages } from './calls.js'
+import { apply, describe, plan } from './change.js'
 import { ask, h, table } from './elements.js'
 import { parseTime } from './input.js'
 import { page } from './page.js'
-import { between, count, localTime, some, sum } from './text.js'
+import { count, localTime, some } from './text.js'
 
 const PREVIEWED_MAX = 8
 const TARGETS = [
@@ -29,17 +30,17 @@ function partitionsOf(choice) {
 
 // `title` is the name that the screen shows, and `offsets` has the partitions of the group.
 export function reset(group, title, offsets) {
-  const change = async (values, validate_only) => {
-    const topics = partitionsOf(values.partitions)
-    const request = { group, topics, target: targetOf(values), validate_only }
-    const { resets } = await callPages('GroupService/ResetOffsets', request)
+  const requestOf = values =>
+    ({ group, topics: partitionsOf(values.partitions), target: targetOf(values) })
+  // The losses that the dialog has shown, by request.
+  const shown = new Map()
+  const check = resets => {
     const failed = resets.filter(({ error }) => error)
     if (failed.length > 0) {
       const { topic, partition, error } = failed[0]
       throw new Error(`The reset fails in ${failed.length} of ${some(resets.length, 'partition')}. `
         + `${topic}/${partition}: ${error.message}`)
     }
-    return resets
   }
   const topics = [...new Set(offsets.map(({ topic }) => topic))]
   const choices = [
@@ -60,27 +61,34 @@ export function reset(group, title, offsets) {
       { name: 'partitions', label: 'Partitions', options: choices },
     ],
     preview: async values => {
-      const resets = await change(values, true)
-      return [describe(resets), `Reset ${some(resets.length, 'partition')}`]
+      const request = requestOf(values)
+      const { resets } =
+        await callPages('GroupService/ResetOffsets', { ...request, validate_only: true })
+      check(resets)
+      const losses = await plan({ reset_offsets: request })
+      shown.set(JSON.stringify(request), losses)
+      const action = `Reset ${some(resets.length, 'partition')}`
+      return [[...describe(losses), ...changes(resets)], action]
     },
-    run: values => change(values, false).then(page.draw),
+    run: async values => {
+      const request = requestOf(values)
+      const accepted = shown.get(JSON.stringify(request))
+      do {
+        const { reset_offsets: done } = await apply({ reset_offsets: request }, accepted)
+        check(done.resets)
+        request.page_token = done.next_page_token
+      } while (request.page_token)
+      page.draw()
+    },
   })
 }
 
-function describe(resets) {
-  const replayed = sum(resets, reset => between(reset.new_offset, reset.old_offset, reset.skips))
-  const skipped = sum(resets, reset => between(reset.old_offset, reset.new_offset, reset.skips))
-  const unfinished = sum(resets, ({ unfinished }) => Number(unfinished ?? 0))
+function changes(resets) {
   const changed = resets.filter(({ old_offset, new_offset }) => old_offset !== new_offset)
   const row = ({ topic, partition, old_offset, new_offset }) =>
     ({ cells: [`${topic}/${partition}`, count(old_offset), count(new_offset)] })
   const hidden = changed.length - PREVIEWED_MAX
   return [
-    h('p', {}, `${some(replayed, 'record')} will be replayed. `,
-      h(skipped > 0 ? 'b.bad' : 'span', {}, `${some(skipped, 'record')} will be skipped.`)),
-    unfinished > 0 && h('p.bad', {}, `The queue forgets ${some(unfinished, 'unfinished record')}: `
-      + 'dead letters, and leased, retrying and delayed records. '
-      + 'Only those from the new offset on are delivered again.'),
     table([['Partition', 'w'], ['Offset now', 'n'], ['New offset', 'n']],
       changed.slice(0, PREVIEWED_MAX).map(row), 'No offset changes.'),
     hidden > 0 && h('p.dim', {}, `And ${some(hidden, 'further partition')}.`),

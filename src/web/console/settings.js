@@ -1,10 +1,9 @@
-// The settings of a topic: their table, their changes, and the records that a change deletes.
+// The settings of a topic: their table and their changes.
 
-import { call } from './calls.js'
+import { saveChange } from './change.js'
 import { ask, h, table } from './elements.js'
 import { SIZE, TIME, parseAmount } from './input.js'
 import { page } from './page.js'
-import { between, some, sum } from './text.js'
 
 // A response has the settings with `unset` only if they were set. `unset` describes their default.
 const SETTINGS = {
@@ -114,12 +113,9 @@ function rulesOf(config) {
     mode,
     isCompacted: policy.includes('compact'),
     bytes: hasRetention ? limit('retention.bytes') : Infinity,
-    // The ages at which records are deleted: all, consumed ones, and those without a reader.
+    // The ages at which records are deleted: all, and consumed ones.
     anyMs: mode === 'time' ? ms : Infinity,
     consumedMs,
-    withoutReaderMs: mode === 'consumed' ? Infinity : consumedMs,
-    replacedMs: limit('min.compaction.lag.ms'),
-    tombstoneMs: limit('delete.retention.ms'),
   }
 }
 
@@ -135,42 +131,6 @@ export function limitsOf(config) {
     isCompacted && 'compacted by key',
   ].filter(Boolean)
   return limits.length > 0 ? limits : ['kept forever']
-}
-
-// Returns a sentence for each kind of record that the settings `config` delete earlier than the
-// present settings.
-async function lossesOf(topic, config) {
-  const old = rulesOf(topic.config)
-  const next = rulesOf(config)
-  const shrinks = rule => next[rule] < old[rule]
-  const older = ms => ms > 0 ? ` and that are older than ${show(ms, TIME)}` : ''
-  const losses = []
-  if (next.isCompacted && !old.isCompacted) {
-    losses.push('All records but the latest of each key will be deleted.')
-  } else if (next.isCompacted && (shrinks('replacedMs') || shrinks('tombstoneMs'))) {
-    losses.push('Compaction will delete replaced records or tombstones earlier.')
-  }
-  if (shrinks('anyMs')) {
-    const records = some(await countOlder(topic.name, next.anyMs), 'record')
-    losses.push(`Records older than ${show(next.anyMs, TIME)} will be deleted, consumed or not. `
-      + `At the moment, that applies to ${records}.`)
-  } else if (shrinks('consumedMs')) {
-    losses.push(`Records that all groups and queues have consumed${older(next.consumedMs)} `
-      + 'will be deleted.')
-  }
-  if (next.mode === 'subscribed' && shrinks('withoutReaderMs')) {
-    losses.push(`Records that no group or queue reads${older(next.consumedMs)} will be deleted.`)
-  }
-  if (shrinks('bytes')) {
-    losses.push(`Partitions above ${show(next.bytes, SIZE)} will lose their oldest records.`)
-  }
-  return losses
-}
-
-async function countOlder(topic, ms) {
-  const spec = { time_ms: Math.max(0, Date.now() - ms) }
-  const { offsets } = await call('LogService/ListOffsets', { topic, spec })
-  return sum(offsets, found => between(found.log_start_offset, found.offset, found.skips))
 }
 
 export function settings(topic) {
@@ -218,18 +178,11 @@ function change({ name: topic, config }, name) {
 }
 
 // Sets a value, or resets it if it is empty. Asks first if the change deletes records.
-async function save(name, setting, value) {
+function save(name, setting, value) {
   const request = value === '' ? { name, reset: [setting] } : { name, set: { [setting]: value } }
-  const run = () => call('TopicService/AlterTopic', request).then(page.draw)
-  // Another user may have changed the settings since the dialog was opened.
-  const { topic } = await call('TopicService/DescribeTopic', { name })
-  const losses = await lossesOf(topic, { ...topic.config, [setting]: value || undefined })
-  if (losses.length === 0) return run()
-  ask({
+  return saveChange({ alter_topic: request }, {
     title: `This change deletes records of ${name}`,
-    text: losses.join(' '),
     action: 'Save and delete records',
-    kind: 'no',
-    run,
+    done: page.draw,
   })
 }

@@ -1,6 +1,7 @@
 // The part of a group's screen that shows which records the group gets, and where they go.
 
 import { call } from './calls.js'
+import { askToChange, saveChange } from './change.js'
 import { ask, button, h, table } from './elements.js'
 import { page } from './page.js'
 import { duration, some } from './text.js'
@@ -41,6 +42,8 @@ const settingsOf = ({
 ].filter(Boolean).join(' · ')
 
 const change = (method, request) => call(`GroupService/${method}`, request).then(page.draw)
+const save = (group, change) => saveChange(change,
+  { title: `This change drops records of ${group}`, action: 'Save and drop', done: page.draw })
 const filterField = value => ({
   name: 'filter', label: 'Filter', value, placeholder: "region = 'eu' AND value.total >= 100",
 })
@@ -49,7 +52,7 @@ const changeFilter = (group, topic, filter) => ask({
   title: `Which records of ${topic} does ${group} get?`,
   action: 'Save',
   fields: [filterField(filter)],
-  run: ({ filter }) => change('Subscribe', { group, topic, filter }),
+  run: ({ filter }) => save(group, { subscribe: { group, topic, filter } }),
 })
 
 const add = group => ask({
@@ -64,16 +67,15 @@ const add = group => ask({
     ] },
   ],
   run: ({ topic, filter, boundary }) =>
-    change('Subscribe', { group, topic, filter, start: { boundary } }),
+    save(group, { subscribe: { group, topic, filter, start: { boundary } } }),
 })
 
-const remove = (group, topic) => ask({
+const remove = (group, topic) => askToChange({
   title: `Unsubscribe ${group} from ${topic}?`,
+  text: 'The queue still delivers the records that are stored now, but no later records.',
   action: 'Unsubscribe',
-  kind: 'no',
-  preview: async () =>
-    ['The queue still delivers the records that are stored now, but no later records.'],
-  run: () => change('Unsubscribe', { group, topic }),
+  changeOf: () => ({ unsubscribe: { group, topic } }),
+  done: page.draw,
 })
 
 const changeSettings = ({ name, max_attempts, ttl_ms, breaker_failures }) => ask({
@@ -87,9 +89,9 @@ const changeSettings = ({ name, max_attempts, ttl_ms, breaker_failures }) => ask
     { name: 'breaker', label: 'Failed records that open the circuit breaker (0 for never)',
       type: 'number', value: `${breaker_failures}` },
   ],
-  run: ({ attempts, ttl, breaker }) => change('AlterGroup',
+  run: ({ attempts, ttl, breaker }) => save(name, { alter_group:
     { group: name, max_attempts: Number(attempts) || undefined, ttl_ms: Math.round(ttl * 1000),
-      breaker_failures: Number(breaker) }),
+      breaker_failures: Number(breaker) } }),
 })
 
 // The cluster never returns the URL or the secret, so empty fields keep them.

@@ -2,6 +2,7 @@
 
 import { address, placeOf, recordsAt } from './address.js'
 import { call, callPages, produce } from './calls.js'
+import { askToChange } from './change.js'
 import {
   ask, axisEnd, button, copyButton, h, link, select, table, terminal, time, toggle, withAxes,
   withCommands,
@@ -12,7 +13,7 @@ import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
 import { forget, isOffset, isPosition, read } from './reading.js'
 import { limitsOf, settings } from './settings.js'
-import { between, count, localTime, minute, rate, size, some, sum } from './text.js'
+import { count, localTime, minute, rate, size, some, sum } from './text.js'
 import { readersOf, withCommas } from './topics.js'
 import { longTransactions } from './transactions.js'
 import { describeValue, isText, textOf } from './values.js'
@@ -223,47 +224,27 @@ function replicas(partitions) {
     ] })))
 }
 
-// Returns the number of records. Compaction makes it inexact.
-function contentOf({ partitions }) {
-  // A partition without a leader must not look empty before a deletion.
-  if (partitions.some(({ high_watermark }) => high_watermark === undefined)) {
-    return 'an unknown number of records'
-  }
-  const stored = ({ high_watermark = 0, log_start_offset = 0, skips }) =>
-    between(log_start_offset, high_watermark, skips)
-  return `about ${some(sum(partitions, stored), 'record')}`
-}
-
-const deleteRecords = topic => ask({
-  title: `Delete all records of ${topic.name}?`,
-  text: `The topic has ${contentOf(topic)}. They are deleted permanently, consumed or not. `
+const deleteRecords = ({ name }) => askToChange({
+  title: `Delete all records of ${name}?`,
+  text: 'They are deleted permanently, consumed or not. '
     + 'The topic, its settings, its groups and its queues stay.',
-  confirmation: topic.name,
+  confirmation: name,
   action: 'Delete all records',
-  kind: 'no',
-  run: async () => {
-    await call('TopicService/DeleteAllRecords', { name: topic.name })
+  changeOf: () => ({ delete_all_records: { name } }),
+  done: () => {
     minutes = { id: null }
-    location.hash = `topic/${topic.name}`
+    location.hash = `topic/${name}`
   },
 })
 
-const deleteTopic = ({ name, id, partitions }) => ask({
+const deleteTopic = ({ name, id }) => askToChange({
   title: `Delete the topic ${name}?`,
-  text: `The topic is deleted permanently, with ${contentOf({ partitions })}.`,
-  preview: async () => {
-    const { groups } = await callPages('GroupService/ListGroups')
-    const names = readersOf(groups)(name).map(group => group.name)
-    return [names.length > 0 && `These groups and queues read it: ${names.join(', ')}.`]
-  },
+  text: 'The topic is deleted permanently.',
   confirmation: name,
   action: 'Delete topic',
-  kind: 'no',
-  run: async () => {
-    // With the id, a topic that was created again under this name is not deleted.
-    await call('TopicService/DeleteTopic', { name, id })
-    location.hash = 'topics'
-  },
+  // With the id, a topic that was created again under this name is not deleted.
+  changeOf: () => ({ delete_topic: { name, id } }),
+  done: () => { location.hash = 'topics' },
 })
 
 // `tab` is empty for the records, or else `partitions` or `settings`.

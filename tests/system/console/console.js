@@ -184,7 +184,7 @@ async function work(page) {
   await page.goto(`${NODE}/#group/billing`)
   await button('Reset…').click()
   await page.getByLabel('Reset to').selectOption('LOG_BOUNDARY_EARLIEST')
-  await page.getByText('3 records will be replayed.').waitFor()
+  await page.getByText('billing will read 3 records again.').waitFor()
   await button('Reset 6 partitions').click()
   await page.locator('.figures', { hasText: '3 records' }).waitFor()
 
@@ -234,6 +234,8 @@ async function work(page) {
   await button('Settings…').click()
   await page.getByLabel('Seconds until').fill('7200')
   await button('Save').click()
+  await page.getByText('will never deliver those that exceed the new limit').waitFor()
+  await button('Save and drop').click()
   await page.getByText('records expire after').waitFor()
 
   console.log('filter the records of a topic, and trace one')
@@ -396,8 +398,10 @@ async function resetGroup(page, topic, times) {
   const group = `${topic}-reader`
   const offsets = async () => (await call(page, 'GroupService/FetchOffsets', { group }))
     .offsets.map(({ next_offset }) => next_offset)
-  const previews = (replayed, skipped) => dialog.getByText(
-    `${replayed} records will be replayed. ${skipped} records will be skipped.`).waitFor()
+  const previews = async (replayed, skipped) => {
+    if (replayed > 0) await dialog.getByText(`will read ${replayed} records again.`).waitFor()
+    if (skipped > 0) await dialog.getByText(`will skip ${skipped} records.`).waitFor()
+  }
 
   console.log('create a group, and reset it to an offset')
   await open('groups')
@@ -490,14 +494,14 @@ async function changeSettings(page, topic) {
 
   console.log('cancel a change that deletes records, and confirm others')
   await enter('retention.ms', '1ms')
-  await warns('that applies to 267 records')
+  await warns(`267 records of ${topic} older than 1ms`)
   await button('Cancel').click()
   assert.equal((await config())['retention.ms'], 'unlimited')
   await enter('retention.ms', '7d')
-  await warns('Records older than 7d will be deleted')
+  await warns('older than 7days will be deleted')
   await submit('Save and delete records')
   await enter('retention.bytes', '10GiB')
-  await warns('Partitions above 10GiB')
+  await warns('larger than 10GiB')
   await submit('Save and delete records')
   await heading('kept for 7d · at most 10GiB per partition')
   await enter('retention', 'consumed')
@@ -505,11 +509,12 @@ async function changeSettings(page, topic) {
   await heading('kept until consumed, at least 7d · at most 10GiB per partition')
   await fits()
   await enter('cleanup.policy', 'compact,delete')
-  await warns('but the latest of each key')
-  await button('Cancel').click()
+  await button('Save').click()
+  // The cluster has a bucket.
+  await refusal('only a new topic can be compacted')
   // Without its minimum time, the topic would delete consumed records at once.
   await enter('retention.ms', 'unlimited')
-  await warns('have consumed will be deleted')
+  await warns('have read will be deleted at once')
   await button('Cancel').click()
 
   console.log('see that compaction alone ignores the retention settings')
@@ -518,7 +523,7 @@ async function changeSettings(page, topic) {
   await open(`topic/${topic}-prices/settings`)
   await heading(/replicas? · compacted by key · \d/)
   await enter('cleanup.policy', 'compact,delete')
-  await warns('Records older than 7d will be deleted')
+  await warns('older than 7days will be deleted')
   await submit('Save and delete records')
   await heading('kept for 7d · compacted by key')
 }
@@ -565,7 +570,7 @@ async function createQueues(page, topic) {
   await row('1: 150').waitFor()
   await fits()
   await button('Reset…').click()
-  await page.getByText('The queue forgets 1 unfinished record').waitFor()
+  await page.getByText('will forget 1 leased, delayed or failed record').waitFor()
   await submit('Reset 1 partition')
 
   console.log('find groups and queues in their own sections')
@@ -777,8 +782,6 @@ async function workWithoutPermission(page, token) {
   await refusal(denied)
   for (const action of ['Delete all records', 'Delete topic']) {
     await button(`${action}…`).click()
-    await field('to confirm').fill('orders')
-    await button(action).click()
     await refusal(denied)
   }
 
@@ -789,8 +792,6 @@ async function workWithoutPermission(page, token) {
   await button('Pause').click()
   await refusal(denied)
   await button('Delete…').click()
-  await field('to confirm').fill('emails')
-  await button('Delete').click()
   await refusal(denied)
   await open('queues')
   await button('New queue').click()

@@ -1,0 +1,43 @@
+// Changes that can lose data. The cluster plans them, and the dialogs only show its plan.
+
+import { call } from './calls.js'
+import { ask, h } from './elements.js'
+
+export const plan = async change =>
+  (await call('ChangeService/PlanChange', { change })).losses ?? []
+
+// Fails if the change has a loss that is not among those that the user has seen.
+export const apply = (change, accepted) => call('ChangeService/ApplyChange', { change, accepted })
+
+export const describe = losses => losses.map(({ description }) => h('p', {}, description))
+
+// Opens a dialog that shows the losses of a change. `changeOf` returns the change for the values of
+// its fields, and `done` runs after the change.
+export function askToChange({ changeOf, done, ...dialog }) {
+  // The user can confirm only the plan for the present values, even if another one arrives later.
+  const shown = new Map()
+  ask({
+    kind: 'no',
+    ...dialog,
+    preview: async values => {
+      const change = changeOf(values)
+      const losses = await plan(change)
+      shown.set(JSON.stringify(change), losses)
+      return [describe(losses)]
+    },
+    run: async values => {
+      const change = changeOf(values)
+      await apply(change, shown.get(JSON.stringify(change)))
+      done()
+    },
+  })
+}
+
+// Applies a change at once if it loses nothing, and otherwise asks in a further dialog.
+export async function saveChange(change, { title, action, done }) {
+  const losses = await plan(change)
+  const run = () => apply(change, losses).then(done)
+  if (losses.length === 0) return run()
+  const text = losses.map(({ description }) => description).join(' ')
+  ask({ title, text, action, kind: 'no', run })
+}
