@@ -115,9 +115,6 @@ struct RestoreArgs {
     /// Take over the bucket even if its last write is dated in the future
     #[arg(long, requires = "url", conflicts_with = "drill")]
     force: bool,
-    /// Only show what would be restored
-    #[arg(long)]
-    dry_run: bool,
     /// Show the progress of the running restore
     #[arg(long, conflicts_with_all = ["url", "topics", "time", "partial", "dry_run"])]
     wait: bool,
@@ -355,7 +352,7 @@ async fn run_restore(
     } else {
         ""
     };
-    if args.dry_run {
+    if args.confirmation.dry_run {
         let names: Vec<_> = plan.topics.iter().map(|topic| topic.name.as_str()).collect();
         let text = format!("would restore {}\ntopics: {}{owner}", summary(&plan), names.join(", "));
         output.result(&ApiMessage::of(&plan), &text)?;
@@ -368,7 +365,7 @@ async fn run_restore(
             differences(&plan.losses, &[])
         );
     }
-    if args.dry_run {
+    if args.confirmation.dry_run {
         return Ok(());
     }
     args.confirmation

@@ -14,8 +14,9 @@ use serde_json::json;
 
 use super::api_message::ApiMessage;
 use super::completions;
-use super::confirmation::Confirmation;
-use super::output::{Format, Output, Table, count, or_dash};
+use super::confirmation::{Confirmation, Subject};
+use super::creation::IfExists;
+use super::output::{Format, Output, Table, count, or_dash, tell};
 use super::topic::parse_pair;
 
 #[derive(Debug, clap::Args)]
@@ -44,7 +45,12 @@ enum Subcommand {
     /// Bind a queue or another exchange to an exchange
     Bind(BindingArgs),
     /// Remove a binding; records already in the queue are kept
-    Unbind(BindingArgs),
+    Unbind {
+        #[command(flatten)]
+        binding: BindingArgs,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
     /// Send one record to an exchange
     Publish(Publish),
     /// Delete an exchange; its queues are kept
@@ -68,6 +74,8 @@ struct Create {
     /// Accept records only from other exchanges
     #[arg(long)]
     internal: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -173,7 +181,9 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::List { prefix } => list(client, prefix, output).await,
         Subcommand::Describe { name } => describe(client, name, output).await,
         Subcommand::Bind(args) => bind(client, args.binding(), output).await,
-        Subcommand::Unbind(args) => unbind(client, args.binding(), output).await,
+        Subcommand::Unbind { binding, confirmation } => {
+            unbind(client, binding.binding(), *confirmation, output).await
+        }
         Subcommand::Publish(publish) => publish.run(client, output).await,
         Subcommand::Delete(delete) => delete.run(client, output).await,
     }
@@ -195,6 +205,15 @@ impl Create {
             internal: self.internal,
             ..Exchange::default()
         };
+        // The call succeeds for an equal exchange, because AMQP clients repeat their declarations.
+        let known = client.list_exchanges(&self.name).await?;
+        if let Some(known) = known.iter().find(|known| known.name == self.name) {
+            let text = self.if_exists.found("exchange", &self.name)?;
+            if (known.r#type, settings(known)) != (exchange.r#type, settings(&exchange)) {
+                tell(format!("warning: exchange {} exists with other settings", self.name));
+            }
+            return output.result(&ApiMessage::of(known), &text);
+        }
         client.call(CreateExchangeRequest { exchange: Some(exchange.clone()) }).await?;
         let text = format!("created exchange {} of type {}", self.name, type_name(&exchange));
         output.result(&ApiMessage::of(&exchange), &text)
@@ -277,9 +296,15 @@ async fn bind(client: &Client, binding: Binding, output: &mut Output) -> anyhow:
     output.result(&ApiMessage::of(&binding), &text)
 }
 
-async fn unbind(client: &Client, binding: Binding, output: &mut Output) -> anyhow::Result<()> {
+async fn unbind(
+    client: &Client,
+    binding: Binding,
+    confirmation: Confirmation,
+    output: &mut Output,
+) -> anyhow::Result<()> {
     let source = &binding.source;
-    let is_removed = client.call(UnbindRequest { binding: Some(binding.clone()) }).await?.changed;
+    let request = UnbindRequest { binding: Some(binding.clone()) };
+    let is_removed = confirmation.change(client, Subject::Other, request).await?.changed;
     ensure!(
         is_removed,
         advice!(
@@ -321,13 +346,8 @@ impl Publish {
 impl Delete {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
-        let loss = async || {
-            find(client, name).await?;
-            let bindings = count(client.list_bindings(name, "").await?.len() as u64, "binding");
-            Ok(Some(format!("{name} will be deleted, with {bindings}.")))
-        };
-        self.confirmation.request(loss).await?;
-        client.call(DeleteExchangeRequest { name: name.clone(), force: self.force }).await?;
+        let request = DeleteExchangeRequest { name: name.clone(), force: self.force };
+        self.confirmation.change(client, Subject::Other, request).await?;
         output.result(&json!({"exchange": name}), &format!("deleted exchange {name}"))
     }
 }
@@ -353,7 +373,7 @@ fn destination(binding: &Binding) -> String {
     format!("{} {}", if binding.to_exchange { "exchange" } else { "queue" }, binding.destination)
 }
 
-fn type_name(exchange: &Exchange) -> String {
+pub(super) fn type_name(exchange: &Exchange) -> String {
     exchange.r#type().as_str_name().trim_start_matches("EXCHANGE_TYPE_").to_lowercase()
 }
 

@@ -8,20 +8,19 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use quipu_client::{Client, ErrorReason, GroupStart};
-use quipu_engine::group::subscription::matches;
 use quipu_protocol::proto::v1::{
-    CreateGroupRequest, DeleteGroupRequest, Group, GroupMode, GroupOffset, GroupSummary,
-    OffsetReset, SubscribeRequest, TopicPartitions,
+    CreateGroupRequest, DeleteGroupRequest, Group, GroupMode, GroupSummary, OffsetReset,
+    ResetOffsetsRequest, SubscribeRequest, TopicPartitions,
 };
-use quipu_protocol::skips;
 use quipu_protocol::types::input::items;
 use quipu_protocol::types::parse_duration;
 use serde_json::json;
 
-use super::confirmation::Confirmation;
+use super::confirmation::{Approval, Confirmation, Subject};
 use super::connection::{usage_error, with_group_hint, with_topic_hint};
+use super::creation::IfExists;
 use super::offset_spec::{Consent, parse_group_start};
-use super::output::{Output, count};
+use super::output::Output;
 use super::{ExitStatus, completions};
 
 #[derive(Debug, clap::Args)]
@@ -75,6 +74,8 @@ struct Create {
     /// Delete the group after this time without a member [default: never]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     idle_expiry: Option<Duration>,
+    #[command(flatten)]
+    if_exists: IfExists,
     /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
@@ -140,9 +141,6 @@ pub(super) struct Reset {
     /// Only this topic, or these partitions of it; can be repeated
     #[arg(long = "topic", value_name = "T[:P[,P…]]", value_parser = parse_partitions)]
     topics: Vec<TopicPartitions>,
-    /// Print the new offsets without setting them
-    #[arg(long)]
-    dry_run: bool,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -219,7 +217,22 @@ impl Create {
             ..CreateGroupRequest::default()
         };
         let topic = self.topics.first().map_or("", String::as_str);
-        let group = with_topic_hint(client, topic, client.create_group(request)).await?;
+        let created = client.create_group(request).await;
+        if self.if_exists.accepts(&created) {
+            let group = client.describe_group(&self.name).await?;
+            anyhow::ensure!(
+                !is_queue(group.mode()),
+                "{} is a queue, not a consumer group",
+                self.name
+            );
+            return print::changed(
+                &group,
+                None,
+                &self.if_exists.found("group", &self.name)?,
+                output,
+            );
+        }
+        let group = with_topic_hint(client, topic, async { created }).await?;
         let done = if self.dry_run { "valid" } else { "created" };
         print::changed(&group, None, &format!("{done} group {}", self.name), output)
     }
@@ -270,15 +283,16 @@ impl Alter {
             ),
             None => group.topics.clone(),
         };
-        confirm_filter(self.confirmation, client, name, &self.filter).await?;
-        for topic in topics {
-            let request = SubscribeRequest {
-                group: name.clone(),
-                topic,
-                filter: self.filter.clone(),
-                ..SubscribeRequest::default()
-            };
-            client.subscribe_group(request).await?;
+        let requests = Vec::from_iter(topics.into_iter().map(|topic| SubscribeRequest {
+            group: name.clone(),
+            topic,
+            filter: self.filter.clone(),
+            ..SubscribeRequest::default()
+        }));
+        let changes = requests.iter().cloned().map(Into::into).collect();
+        let approval = self.confirmation.approve(client, Subject::Group(name), changes).await?;
+        for request in requests {
+            approval.call(client, request).await?;
         }
         // The response of a subscription has no partitions.
         let group = client.describe_group(name).await?;
@@ -292,30 +306,36 @@ impl Reset {
         client: &Client,
         output: &mut Output,
     ) -> anyhow::Result<ExitStatus> {
-        let Self { name, topics, dry_run, .. } = self;
+        let Self { name, topics, confirmation, .. } = self;
         let from = self.consent.apply_to_group(self.from.clone());
         let call = client.reset_offsets(name, topics.clone(), from.clone(), true);
         let mut resets = with_group_hint(client, name, call).await?;
-        if !dry_run {
+        if !confirmation.dry_run {
             check_offsets_exist(&resets)?;
-            self.confirmation.request(async || Ok(loss_of_reset(name, &resets))).await?;
-            resets = client.reset_offsets(name, topics.clone(), from, false).await?;
+            let request = ResetOffsetsRequest {
+                group: name.clone(),
+                topics: topics.clone(),
+                target: Some(from.into()),
+                ..ResetOffsetsRequest::default()
+            };
+            let changes = vec![request.clone().into()];
+            let approval = confirmation.approve(client, Subject::Group(name), changes).await?;
+            resets = reset_all(client, &approval, request).await?;
         }
-        print::resets(name, *dry_run, &resets, output)
+        print::resets(name, confirmation.dry_run, &resets, output)
     }
 }
 
 impl Delete {
     pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
-        self.confirmation.request(async || loss_of_group(client, name).await).await?;
         let request = DeleteGroupRequest {
             group: name.clone(),
             force: self.force,
             // The confirmation has named the other readers.
             with_shared_topics: true,
         };
-        let id = with_group_hint(client, name, client.call(request)).await?.group_id;
+        let id = self.confirmation.change(client, Subject::Group(name), request).await?.group_id;
         output.result(&json!({"group": name, "id": id}), &format!("deleted {name} ({id})"))
     }
 }
@@ -335,32 +355,21 @@ pub(super) fn start(from: Option<GroupStart>, consent: Consent) -> GroupStart {
     consent.apply_to_group(from)
 }
 
-/// Describes what is lost with a group.
-async fn loss_of_group(client: &Client, group: &str) -> anyhow::Result<Option<String>> {
-    let described = with_group_hint(client, group, client.describe_group(group)).await?;
-    let partitions = count(described.partitions.len() as u64, "partition");
-    let contents = match described.mode() {
-        GroupMode::Queue | GroupMode::KeyedQueue => {
-            let offsets = client.fetch_offsets(group, Vec::new()).await?;
-            let sum = |number: fn(&GroupOffset) -> u64| offsets.iter().map(number).sum();
-            let waiting = sum(|offset| offset.lag() + offset.delayed.unwrap_or(0));
-            let dead = sum(|offset| offset.dead_letters.unwrap_or(0));
-            format!("{} to process, and {}", count(waiting, "record"), count(dead, "dead letter"))
-        }
-        _ => count(described.members.len() as u64, "member"),
-    };
-    let mut loss = format!(
-        "{group} will be deleted, with its committed offsets in {partitions}. It has {contents}."
-    );
-    for topic in &described.own_topics {
-        loss += &format!(" Its topic {topic} will be deleted with all records.");
-        for other in client.list_groups("").await? {
-            if other.name != group && other.topics.iter().any(|entry| matches(entry, topic)) {
-                loss += &format!(" {} also reads that topic.", other.name);
-            }
+/// Resets the offsets on all pages of a request.
+pub(super) async fn reset_all(
+    client: &Client,
+    approval: &Approval,
+    mut request: ResetOffsetsRequest,
+) -> anyhow::Result<Vec<OffsetReset>> {
+    let mut resets = Vec::new();
+    loop {
+        let page = approval.call(client, request.clone()).await?;
+        resets.extend(page.resets);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            return Ok(resets);
         }
     }
-    Ok(Some(loss))
 }
 
 /// Fails if a partition does not have the offset of a reset. The cluster would otherwise reset only
@@ -378,60 +387,6 @@ fn check_offsets_exist(plan: &[OffsetReset]) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Asks before a new filter applies to records that are already waiting.
-async fn confirm_filter(
-    confirmation: Confirmation,
-    client: &Client,
-    name: &str,
-    filter: &str,
-) -> anyhow::Result<()> {
-    if filter.is_empty() {
-        return Ok(());
-    }
-    confirmation
-        .request(async || loss_of_waiting(client, name, "do not match the new filter").await)
-        .await
-}
-
-/// Describes the loss of the waiting records that meet a `condition`. Returns `None` if none wait.
-pub(super) async fn loss_of_waiting(
-    client: &Client,
-    name: &str,
-    condition: &str,
-) -> anyhow::Result<Option<String>> {
-    let offsets = client.fetch_offsets(name, Vec::new()).await?;
-    let records: u64 =
-        offsets.iter().map(|offset| offset.lag() + offset.delayed.unwrap_or(0)).sum();
-    if records == 0 && offsets.iter().all(|offset| offset.error.is_none()) {
-        return Ok(None);
-    }
-    let waiting = count(records, "waiting record");
-    Ok(Some(format!("{name} has {waiting}, and will never deliver those that {condition}.")))
-}
-
-/// Describes the records that a group skips or reads again after a reset. Returns `None` if its
-/// offsets stay the same.
-fn loss_of_reset(group: &str, resets: &[OffsetReset]) -> Option<String> {
-    let changed = || resets.iter().filter(|reset| reset.error.is_none());
-    let skipped: u64 =
-        changed().map(|reset| skips::count(&reset.skips, reset.old_offset..reset.new_offset)).sum();
-    let repeated: u64 =
-        changed().map(|reset| skips::count(&reset.skips, reset.new_offset..reset.old_offset)).sum();
-    let unfinished: u64 = changed().filter_map(|reset| reset.unfinished).sum();
-    (skipped + repeated + unfinished > 0).then(|| {
-        let skipped = count(skipped, "record");
-        let repeated = count(repeated, "record");
-        let forgotten = match unfinished {
-            0 => String::new(),
-            _ => format!(
-                " It will forget {}, and never deliver those before the new offsets.",
-                count(unfinished, "leased, delayed or failed record")
-            ),
-        };
-        format!("{group} will skip {skipped}, and read {repeated} again.{forgotten}")
-    })
 }
 
 pub(super) fn milliseconds(duration: Duration) -> u64 {

@@ -11,6 +11,7 @@
 //! | 3 | the topic, group, file or other object does not exist |
 //! | 4 | the cluster is unavailable, or the outcome is unknown |
 //! | 5 | the state of the cluster does not allow the change |
+//! | 6 | the cluster differs from the file of `quipu apply --dry-run` |
 
 // These macros neither escape their text nor survive a closed pipe. `output` does both.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -38,6 +39,8 @@ mod confirmation;
 mod connection;
 mod consume;
 mod context;
+mod creation;
+mod definitions;
 mod demo;
 mod dev;
 mod doctor;
@@ -75,6 +78,7 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_NOT_FOUND: u8 = 3;
 const EXIT_UNAVAILABLE: u8 = 4;
 const EXIT_PRECONDITION: u8 = 5;
+const EXIT_DIFFERS: u8 = 6;
 
 /// A partitioned, replicated, append-only log server.
 #[derive(Debug, Parser)]
@@ -107,6 +111,10 @@ enum Command {
     Queue(queue::Args),
     /// Manage exchanges, which route each record to any number of queues
     Exchange(exchange::Args),
+    /// Print the topics, groups, queues, exchanges and users as a file for `quipu apply`
+    Dump(definitions::dump::Args),
+    /// Make the cluster match a file of definitions, or import those of RabbitMQ
+    Apply(definitions::apply::Args),
     /// Show what has happened to a record
     Trace(trace::Args),
     /// Show the open transactions, and abort one
@@ -173,11 +181,15 @@ pub fn main() -> ExitCode {
     completions::complete_for_shell();
     let cli = arguments::parse();
     let mut output = Output::new(cli.format());
-    let done = cli.run(&mut output).and_then(|verdict| output.flush().map(|()| verdict));
+    let done = cli.run(&mut output).or_else(|error| {
+        error.downcast::<confirmation::DryRun>()?.print(&mut output).map(ExitStatus::from)
+    });
+    let done = done.and_then(|verdict| output.flush().map(|()| verdict));
     match done {
         Ok(ExitStatus::Good) => ExitCode::SUCCESS,
         Ok(ExitStatus::Bad) => ExitCode::from(EXIT_FAILED),
         Ok(ExitStatus::Misconfigured) => ExitCode::from(EXIT_USAGE),
+        Ok(ExitStatus::Differs) => ExitCode::from(EXIT_DIFFERS),
         // The reader of a pipe has closed it, as `head` does.
         Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
@@ -201,6 +213,10 @@ impl Cli {
             Command::Group(args) => {
                 self.call(async |client| group::run(args, &client, output).await)
             }
+            Command::Dump(_) => {
+                self.call(async |client| definitions::dump::run(&client, output).await)
+            }
+            Command::Apply(args) => definitions::apply::run(args, &self.remote, output),
             Command::Trace(args) => {
                 self.call(async |client| trace::run(args, &client, output).await)
             }
@@ -273,6 +289,7 @@ enum ExitStatus {
     Good,
     Bad,
     Misconfigured,
+    Differs,
 }
 
 impl From<()> for ExitStatus {
@@ -313,6 +330,12 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     }
     if error.is::<Diagnosis>() {
         return EXIT_UNAVAILABLE;
+    }
+    if let Some(refused) = error.downcast_ref::<definitions::apply::Refused>() {
+        return refused.exit_code;
+    }
+    if error.is::<creation::Exists>() {
+        return EXIT_PRECONDITION;
     }
     if error.is::<errors::UnknownReason>()
         || error.is::<context::UnknownContext>()

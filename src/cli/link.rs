@@ -8,17 +8,19 @@ use quipu_client::Client;
 use quipu_engine::storage::fs::os::read_whole;
 use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
-    AlterLinkRequest, CreateLinkRequest, DescribeLinkResponse, Link, MirrorState,
-    MirroredPartition, OriginAccess,
+    AlterLinkRequest, CreateLinkRequest, DeleteLinkRequest, DescribeLinkResponse, Link,
+    MirrorState, MirroredPartition, OriginAccess,
 };
 use quipu_protocol::tls::pem;
 use quipu_protocol::types::parse_size;
 use serde::Serialize;
+use serde_json::json;
 
 use super::api_message::ApiMessage;
 use super::arguments::item;
-use super::confirmation::Confirmation;
+use super::confirmation::{Confirmation, Subject};
 use super::connection::parse_server;
+use super::creation::IfExists;
 use super::output::{Format, Output, Table, count, duration};
 use super::{completions, connection};
 
@@ -89,6 +91,8 @@ struct Create {
     /// Maximum data per second for the whole cluster, like 20MiB
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     rate: Option<u64>,
+    #[command(flatten)]
+    if_exists: IfExists,
     /// Check the request and show what it would copy
     #[arg(long)]
     dry_run: bool,
@@ -211,12 +215,8 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             print_changed(&client.alter_link(request).await?, verb, output)
         }
         Subcommand::Delete { name, detach, confirmation } => {
-            if *detach {
-                confirmation
-                    .request(async || Ok(loss_of(&client.describe_link(name).await?)))
-                    .await?;
-            }
-            let deleted = client.delete_link(name, *detach).await?;
+            let request = DeleteLinkRequest { name: name.clone(), detach: *detach };
+            let deleted = confirmation.change(client, Subject::Other, request).await?;
             if output.format == Format::Json {
                 return output.json(&ApiMessage::of(&deleted));
             }
@@ -245,7 +245,13 @@ impl Create {
             rate_bytes: self.rate.unwrap_or(0),
             access: self.access.read()?,
         };
-        let created = client.create_link(request).await?;
+        let created = client.create_link(request).await;
+        if self.if_exists.accepts(&created) {
+            let link = client.describe_link(&self.name).await?.link.unwrap_or_default();
+            let text = self.if_exists.found("link", &self.name)?;
+            return output.result(&json!({"link": ApiMessage::of(&link)}), &text);
+        }
+        let created = created?;
         if output.format == Format::Json {
             return output.json(&ApiMessage::of(&created));
         }
@@ -282,19 +288,6 @@ struct LinkStatus {
     lag_ms: u64,
     #[serde(flatten)]
     link: ApiMessage,
-}
-
-/// Describes the records that the mirrors of a link would lack for good if it ended now.
-fn loss_of(status: &DescribeLinkResponse) -> Option<String> {
-    let lag: u64 = status.partitions.iter().map(MirroredPartition::lag).sum();
-    let lacking = if status.origin_error.is_some() {
-        "The origin does not answer, so the mirrors may lack records".to_owned()
-    } else if lag > 0 {
-        format!("The mirrors lack {}", count(lag, "record"))
-    } else {
-        return None;
-    };
-    Some(format!("{lacking}, which will never be copied. The origin may then delete them."))
 }
 
 fn state_name(state: MirrorState) -> &'static str {

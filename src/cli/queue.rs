@@ -10,17 +10,17 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use quipu_client::{Client, ErrorReason, GroupStart};
-use quipu_protocol::advice;
+use quipu_client::{Client, ErrorReason, GroupStart, OffsetSpec};
 use quipu_protocol::proto::v1::{
-    AlterGroupRequest, CreateGroupRequest, Group, GroupMode, MaxLength, OwnTopic,
+    AlterGroupRequest, CreateGroupRequest, Group, GroupMode, OwnTopic, ResetOffsetsRequest,
 };
 use quipu_protocol::types::parse_duration;
 use serde_json::json;
 
 use self::settings::{QueueSettings, new_secret};
-use super::confirmation::Confirmation;
+use super::confirmation::{Confirmation, Subject};
 use super::connection::{usage_error, with_queue_hint, with_topic_hint};
+use super::creation::{Exists, IfExists};
 use super::group::{self, milliseconds, print};
 use super::offset_spec::{Consent, parse_group_start};
 use super::output::{Output, count};
@@ -52,7 +52,7 @@ enum Subcommand {
     /// Show the dead letters: the records that have failed too often
     DeadLetters(dead_letters::List),
     /// Redeliver dead letters
-    Redrive(dead_letters::Change),
+    Redrive(dead_letters::Redrive),
     /// Discard dead letters without processing them
     Drop(dead_letters::Discard),
     /// Skip all waiting records; dead letters are kept
@@ -95,6 +95,8 @@ struct Create {
     filter: Option<String>,
     #[command(flatten)]
     settings: QueueSettings,
+    #[command(flatten)]
+    if_exists: IfExists,
     /// Validate the request without applying it
     #[arg(long, requires = "topics")]
     dry_run: bool,
@@ -190,7 +192,7 @@ pub(super) async fn run(
         Subcommand::Subscribe(subscribe) => subscribe.run(client, output).await?,
         Subcommand::Unsubscribe(unsubscribe) => unsubscribe.run(client, output).await?,
         Subcommand::DeadLetters(list) => list.run(client, output).await?,
-        Subcommand::Redrive(change) => dead_letters::redrive(change, client, output).await?,
+        Subcommand::Redrive(redrive) => dead_letters::redrive(redrive, client, output).await?,
         Subcommand::Drop(discard) => discard.run(client, output).await?,
         Subcommand::Purge(purge) => purge.run(client, output).await?,
         Subcommand::Reset(reset) => {
@@ -254,12 +256,13 @@ impl Create {
         let created = client.create_group(request).await;
         match created.as_ref().map_err(quipu_client::Error::reason) {
             Err(ErrorReason::GroupExists) => {
-                bail!(advice!("{name} exists already: see `quipu queue describe {name}`", name))
+                let text = self.if_exists.found("queue", name)?;
+                return print::changed(&find(client, name).await?, None, &text, output);
             }
-            Err(ErrorReason::TopicExists) => bail!(
+            Err(ErrorReason::TopicExists) => bail!(Exists(format!(
                 "the topic {name} exists already; add `--from earliest` to deliver its records, or \
                  `--from latest` for new records only"
-            ),
+            ))),
             _ => {}
         }
         let queue =
@@ -296,9 +299,8 @@ impl Alter {
             dead_letter_route: settings.dead_letter_route(),
             processing_timeout_ms,
         };
-        confirmation.request(async || loss_of_change(client, &known, &request).await).await?;
-        confirmation.request(async || Ok(loss_of_route(&known, &request))).await?;
-        let altered = client.alter_group(request).await?;
+        let altered = confirmation.change(client, Subject::Other, request).await?;
+        let altered = altered.group.unwrap_or_default();
         // A node ignores the fields that it does not know.
         let has_field = known.processing_timeout_ms.or(altered.processing_timeout_ms).is_some();
         ensure!(
@@ -319,45 +321,6 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     if text.eq_ignore_ascii_case("off") { Ok(Duration::ZERO) } else { parse_duration(text) }
 }
 
-/// Describes the waiting records that stricter limits can drop.
-async fn loss_of_change(
-    client: &Client,
-    queue: &Group,
-    change: &AlterGroupRequest,
-) -> anyhow::Result<Option<String>> {
-    // For both limits, 0 means unlimited.
-    let is_stricter = |new: u64, old: u64| new > 0 && (old == 0 || new < old);
-    let dropped_above = |length: Option<MaxLength>| match length {
-        Some(length) if !length.reject_new => length.records,
-        _ => 0,
-    };
-    if is_stricter(change.ttl_ms.unwrap_or(0), queue.ttl_ms.unwrap_or(0))
-        || is_stricter(dropped_above(change.max_length), dropped_above(queue.max_length))
-    {
-        return group::loss_of_waiting(client, &queue.name, "exceed the new limit").await;
-    }
-    Ok(None)
-}
-
-/// Describes the risk of removing a dead-letter route or its routing key.
-fn loss_of_route(queue: &Group, change: &AlterGroupRequest) -> Option<String> {
-    let present = queue.dead_letter_route.as_ref()?;
-    let new = change.dead_letter_route.as_ref()?;
-    if new.exchange.is_empty() && new.routing_key.is_none() && queue.declaration.is_some() {
-        let text = "This queue was declared with AMQP. Without a dead-letter exchange, it will \
-                    discard the messages that AMQP consumers reject.";
-        return Some(text.to_owned());
-    }
-    let key = present.routing_key.as_ref()?;
-    if new.exchange.is_empty() || new.routing_key.is_some() {
-        return None;
-    }
-    Some(format!(
-        "Dead letters will no longer use the routing key {key:?}, and are dropped unless their own \
-         keys match a binding. To keep the key, repeat it with --dead-letter-key."
-    ))
-}
-
 impl Purge {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
@@ -365,9 +328,15 @@ impl Purge {
         let offsets = client.fetch_offsets(name, Vec::new()).await?;
         let records = offsets.iter().map(|offset| offset.lag() + offset.delayed.unwrap_or(0)).sum();
         let waiting = count(records, "record");
-        let loss = format!("{name} will never deliver its waiting records. It has {waiting} now.");
-        self.confirmation.request(async || Ok(Some(loss))).await?;
-        for reset in client.purge_queue(name, false).await? {
+        let request = ResetOffsetsRequest {
+            group: name.clone(),
+            target: Some(OffsetSpec::Latest.into()),
+            keep_dead_letters: true,
+            ..ResetOffsetsRequest::default()
+        };
+        let changes = vec![request.clone().into()];
+        let approval = self.confirmation.approve(client, Subject::Other, changes).await?;
+        for reset in group::reset_all(client, &approval, request).await? {
             if let Some(error) = reset.error {
                 bail!("cannot purge {}/{}: {}", reset.topic, reset.partition, error.message);
             }

@@ -46,9 +46,6 @@ enum Subcommand {
         /// Take over although topics or definitions are still being copied
         #[arg(long)]
         partial: bool,
-        /// Show what would be missing, and change nothing
-        #[arg(long)]
-        dry_run: bool,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -102,8 +99,9 @@ pub(super) async fn run(
     match &args.command {
         Subcommand::Status => return status(client, output).await,
         Subcommand::Switchover => switch_over(client, output).await?,
-        Subcommand::Failover { partial, dry_run, confirmation } => {
-            let request = FailoverRequest { is_partial: *partial, validate_only: *dry_run };
+        Subcommand::Failover { partial, confirmation } => {
+            let request =
+                FailoverRequest { is_partial: *partial, validate_only: confirmation.dry_run };
             fail_over(client, request, *confirmation, output).await?;
         }
         Subcommand::Diverged(command) => {

@@ -1,25 +1,26 @@
 //! `quipu topic`: creates, shows, changes, copies and deletes topics.
 
 pub(super) mod keep;
-mod loss;
 mod transfer;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
-use quipu_api::topic_settings::{SETTINGS, Settings};
-use quipu_client::{Client, ErrorReason};
+use quipu_api::topic_settings::{SETTINGS, Setting, Settings};
+use quipu_client::Client;
 use quipu_engine::cluster::command::SET_ASIDE_PREFIX;
 use quipu_protocol::proto::v1::{
-    CreateTopicRequest, Partition, Topic, TopicSummary, UnavailableReason, UnavailableReplica,
+    AlterTopicRequest, CreateTopicRequest, DeleteAllRecordsRequest, DeleteRecordsRequest,
+    DeleteTopicRequest, Partition, Topic, TopicSummary, UnavailableReason, UnavailableReplica,
 };
 use serde_json::json;
 
 use self::keep::Keep;
 use super::api_message::ApiMessage;
 use super::completions;
-use super::confirmation::{Confirmation, Declined};
+use super::confirmation::{Confirmation, Subject};
 use super::connection::with_topic_hint;
+use super::creation::IfExists;
 use super::output::{Format, Output, Table, bytes, count, optional, or_dash, tell};
 
 #[derive(Debug, clap::Args)]
@@ -93,9 +94,8 @@ struct Create {
     /// Set one of the settings below; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     config: Vec<(String, String)>,
-    /// Succeed if the topic exists, and leave it unchanged
-    #[arg(long)]
-    if_not_exists: bool,
+    #[command(flatten)]
+    if_exists: IfExists,
     /// Validate the request without applying it
     #[arg(long)]
     dry_run: bool,
@@ -205,14 +205,9 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
         Subcommand::Export(args) => transfer::export(args, client, output).await,
         Subcommand::Import(args) => transfer::import(args, client, output).await,
         Subcommand::Delete { name, confirmation } => {
-            if let Some(unsaved) = loss::of_unsaved(client, name).await? {
-                tell(unsaved);
-
-                anyhow::ensure!(confirmation.is_given("delete it")?, Declined);
-            } else {
-                confirmation.request(async || loss::of_topic(client, name).await).await?;
-            }
-            delete(client, name, output).await
+            let request = DeleteTopicRequest { name: name.clone(), id: String::new() };
+            let id = confirmation.change(client, Subject::Topic(name), request).await?.id;
+            output.result(&json!({"name": name, "id": id}), &format!("deleted {name} ({id})"))
         }
         Subcommand::DeleteRecords(delete) => delete.run(client, output).await,
     }
@@ -231,12 +226,11 @@ impl Create {
             config: HashMap::from_iter(keep::settings(&self.keep, &self.config)),
             validate_only: self.dry_run,
         };
-        let created = match client.call(request).await {
-            Err(error) if self.if_not_exists && error.reason() == ErrorReason::TopicExists => {
-                return self.print_existing(client, output).await;
-            }
-            created => created?,
-        };
+        let created = client.call(request.clone()).await;
+        if self.if_exists.accepts(&created) {
+            return self.print_existing(&request.config, client, output).await;
+        }
+        let created = created?;
         if created.first_offset > 0 {
             tell(format!(
                 "the offsets of {name} begin at {}, because a group has read a deleted topic of \
@@ -261,37 +255,44 @@ impl Create {
         output.result(&ApiMessage::of(&topic), &text)
     }
 
-    async fn print_existing(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+    async fn print_existing(
+        &self,
+        config: &HashMap<String, String>,
+        client: &Client,
+        output: &mut Output,
+    ) -> anyhow::Result<()> {
         let topic = client.describe_topic(&self.name).await?;
         let partitions = topic.partitions.len();
         if self.partitions.is_some_and(|requested| requested as usize != partitions) {
             tell(format!("warning: topic {} exists with {partitions} partitions", self.name));
         }
-        output.result(&ApiMessage::of(&topic), &format!("topic {} exists already", self.name))
+        let requested = Settings::default().with(config)?;
+        let present = Settings::of_origin(&topic.config)?;
+        for row in SETTINGS {
+            let is_requested =
+                config.keys().any(|key| Setting::named(key).is_some_and(|it| it.name == row.name));
+            let value = row.value(&present);
+            if is_requested && row.value(&requested) != value {
+                tell(format!("warning: topic {} exists with {}={value}", self.name, row.name));
+            }
+        }
+        output.result(&ApiMessage::of(&topic), &self.if_exists.found("topic", &self.name)?)
     }
 }
 
 impl Alter {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let Self { name, reset, .. } = self;
-        let config = keep::settings(&self.keep, &self.config);
-        if self.endangers_unfinished_records(client).await? {
-            // The user may not know that --keep replaces the rule.
-            tell(format!(
-                "{name} keeps records until they are consumed. With this --keep, it will also \
-                 delete records that its groups have not read, and with a size limit those that \
-                 its queues have not finished. To prevent that, add `--keep until-consumed`."
-            ));
-            anyhow::ensure!(self.confirmation.is_given("change the topic")?, Declined);
-        } else {
-            let loss = async || loss::of_retention(client, name, &config, reset).await;
-            self.confirmation.request(loss).await?;
-        }
+        let set = HashMap::from_iter(keep::settings(&self.keep, &self.config));
         let mut topic = Topic::default();
         let mut changes = Vec::new();
-        if !config.is_empty() || !reset.is_empty() {
-            let call = client.alter_topic(name, HashMap::from_iter(config), reset.clone());
-            topic = with_topic_hint(client, name, call).await?;
+        if set.is_empty() && reset.is_empty() {
+            // New partitions lose nothing, but a dry run must end here.
+            self.confirmation.request(async || Ok(None)).await?;
+        } else {
+            let request = AlterTopicRequest { name: name.clone(), set, reset: reset.clone() };
+            let altered = self.confirmation.change(client, Subject::Topic(name), request).await?;
+            topic = altered.topic.unwrap_or_default();
             changes.push(format!("keeps records {}", keep::describe(&topic.config)));
             if !topic.link.is_empty() {
                 tell(format!(
@@ -312,32 +313,27 @@ impl Alter {
         let text = format!("changed topic {name}; it {}", changes.join(", and "));
         output.result(&ApiMessage::of(&topic), &text)
     }
-
-    /// Returns true if `--keep` replaces the rule `until-consumed` by a limit.
-    async fn endangers_unfinished_records(&self, client: &Client) -> anyhow::Result<bool> {
-        let is_safe = |limit: &Keep| matches!(limit, Keep::Forever | Keep::UntilConsumed);
-        if self.keep.is_empty() || self.keep.iter().any(is_safe) {
-            return Ok(false);
-        }
-        let topic = with_topic_hint(client, &self.name, client.describe_topic(&self.name)).await?;
-        Ok(topic.config.get("retention").is_some_and(|rule| rule != "time"))
-    }
 }
 
 impl DeleteRecords {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
-        let Some((partition, before)) = self.partition.zip(self.before_offset) else {
+        let Some((partition, before_offset)) = self.partition.zip(self.before_offset) else {
             assert!(self.all, "the parser requires --all, or a partition with an offset");
-            self.confirmation.request(async || loss::of_all_records(client, name).await).await?;
-            let records = with_topic_hint(client, name, client.delete_all_records(name)).await?;
+            let request = DeleteAllRecordsRequest { name: name.clone() };
+            let records =
+                self.confirmation.change(client, Subject::Topic(name), request).await?.records;
             let text = format!("deleted {} of {name}", count(records, "record"));
             return output.result(&json!({"name": name, "records": records}), &text);
         };
-        let loss = async || loss::of_records(client, name, partition, before).await;
-        self.confirmation.request(loss).await?;
-        let call = client.delete_records(name, partition, before);
-        let start = with_topic_hint(client, name, call).await?;
+        let request = DeleteRecordsRequest {
+            name: name.clone(),
+            partition,
+            before_offset,
+            topic_id: String::new(),
+        };
+        let deleted = self.confirmation.change(client, Subject::Topic(name), request).await?;
+        let start = deleted.log_start_offset;
         tell(
             "deleted records that share a segment with later ones stay in its file; their \
              `storage.erasure_deadline` starts when the last record of that segment is deleted",
@@ -346,11 +342,6 @@ impl DeleteRecords {
         let result = json!({"name": name, "partition": partition, "log_start_offset": start});
         output.result(&result, &text)
     }
-}
-
-async fn delete(client: &Client, name: &str, output: &mut Output) -> anyhow::Result<()> {
-    let id = with_topic_hint(client, name, client.delete_topic(name)).await?;
-    output.result(&json!({"name": name, "id": id}), &format!("deleted {name} ({id})"))
 }
 
 fn print_list(topics: &[TopicSummary], output: &mut Output) -> anyhow::Result<()> {

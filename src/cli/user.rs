@@ -16,8 +16,9 @@ use serde_json::json;
 
 use super::api_message::ApiMessage;
 use super::arguments::item;
-use super::confirmation::Confirmation;
-use super::output::{Format, Output, Table, count, tell, time};
+use super::confirmation::{Confirmation, Subject};
+use super::creation::IfExists;
+use super::output::{Format, Output, Table, tell, time};
 use super::{completions, connection};
 
 #[derive(Debug, clap::Args)]
@@ -37,6 +38,8 @@ enum Subcommand {
         permissions: Permissions,
         #[command(flatten)]
         token: TokenArgs,
+        #[command(flatten)]
+        if_exists: IfExists,
     },
     /// List users with their permissions, logins and quotas
     List,
@@ -61,6 +64,9 @@ enum Subcommand {
         tokens: Vec<String>,
         #[command(flatten)]
         routes: RouteArgs,
+        /// Show what the user would lose, and change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Issue and print an additional token for a user
     Token {
@@ -331,7 +337,14 @@ fn permission_name(permission: Permission) -> String {
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     match &args.command {
-        Subcommand::Create { name, permissions, token } => {
+        Subcommand::Create { name, permissions, token, if_exists } => {
+            // The call succeeds for an equal user, so that a client can retry it.
+            if let Some(known) = client.list_users().await?.iter().find(|it| it.name == *name) {
+                // Standard output is for the token.
+                tell(if_exists.found("user", name)?);
+                let is_json = output.format == Format::Json;
+                return if is_json { output.json(&ApiMessage::of(known)) } else { Ok(()) };
+            }
             create(client, name, permissions, token, output).await
         }
         Subcommand::List => list(client, output).await,
@@ -340,18 +353,18 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             let add_identities = permissions.identities.clone();
             alter(client, AlterUserRequest { grant, add_identities, ..of(name) }, output).await
         }
-        Subcommand::Revoke { name, permissions, tokens, routes } => {
+        Subcommand::Revoke { name, permissions, tokens, routes, dry_run } => {
             let routes = routes.action().into();
             let revoke = permissions.grants();
             check_grants(client, name, &revoke).await?;
             let revoke_tokens = tokens.clone();
             let revoke_identities = permissions.identities.clone();
-            alter(
-                client,
-                AlterUserRequest { revoke, revoke_tokens, revoke_identities, routes, ..of(name) },
-                output,
-            )
-            .await
+            let request =
+                AlterUserRequest { revoke, revoke_tokens, revoke_identities, routes, ..of(name) };
+            // The command line names the loss itself, so it needs no confirmation.
+            let confirmation = Confirmation { yes: true, dry_run: *dry_run };
+            confirmation.approve(client, Subject::Other, vec![request.clone().into()]).await?;
+            alter(client, request, output).await
         }
         Subcommand::Quota { name, limits } => {
             let Limits {
@@ -381,15 +394,9 @@ pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> an
             created.print(output)
         }
         Subcommand::Delete { name, routes, confirmation } => {
-            let loss = async || {
-                let users = client.list_users().await?;
-                let user = users.iter().find(|user| user.name == *name);
-                let tokens = user.map(|user| count(user.tokens.len() as u64, "token"));
-                Ok(tokens.map(|tokens| format!("{name} will be deleted, with {tokens}.")))
-            };
-            confirmation.request(loss).await?;
             let request = DeleteUserRequest { name: name.clone(), routes: routes.action().into() };
-            report_routes(routes.action(), &client.call(request).await?.routes);
+            let deleted = confirmation.change(client, Subject::Other, request).await?;
+            report_routes(routes.action(), &deleted.routes);
             output.result(&json!({"name": name}), &format!("deleted {name}"))
         }
     }

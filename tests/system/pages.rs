@@ -49,6 +49,7 @@ pages! {
     queues: "src/docs/concepts/queues.md",
     subscriptions: "src/docs/concepts/subscriptions.md",
     exchanges: "src/docs/concepts/exchanges.md",
+    definitions: "src/docs/operations/definitions.md",
     python: "src/docs/clients/python.md",
     go: "src/docs/clients/go.md",
     typescript: "src/docs/clients/typescript.md",

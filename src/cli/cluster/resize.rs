@@ -44,6 +44,8 @@ Examples:
 
 pub(super) async fn run(args: &Args, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     let removed = shrink(args, client).await?;
+    // Further nodes lose nothing, but a dry run must end here.
+    args.confirmation.request(async || Ok(None)).await?;
     let moves = if args.shrink_only { 0 } else { grow(args, client).await? };
     let text = format!(
         "removed {}, and rebalanced with {}",

@@ -4,8 +4,8 @@ use quipu_client::{Client, GroupStart};
 use quipu_protocol::proto::v1::{SubscribeRequest, UnsubscribeRequest};
 
 use crate::completions;
-use crate::confirmation::Confirmation;
-use crate::connection::{usage_error, with_group_hint, with_topic_hint};
+use crate::confirmation::{Confirmation, Subject};
+use crate::connection::{usage_error, with_group_hint};
 use crate::group::print;
 use crate::offset_spec::{Consent, parse_group_start};
 use crate::output::Output;
@@ -69,12 +69,6 @@ impl Subscribe {
             )),
             _ => {}
         }
-        if let Some(filter) = &self.filter
-            && *filter != present.filter
-            && known.topics.contains(topic)
-        {
-            super::confirm_filter(self.confirmation, client, name, filter).await?;
-        }
         let request = SubscribeRequest {
             group: name.clone(),
             topic: topic.clone(),
@@ -82,7 +76,7 @@ impl Subscribe {
             start: self.from.clone().map(|from| self.consent.apply_to_group(from).into()),
             ..SubscribeRequest::default()
         };
-        with_topic_hint(client, topic, client.subscribe_group(request)).await?;
+        self.confirmation.change(client, Subject::Topic(topic), request).await?;
         // The response of a subscription has no partitions.
         let queue = client.describe_group(name).await?;
         print::changed(&queue, None, &format!("subscribed {name} to {topic}"), output)
@@ -98,15 +92,9 @@ impl Unsubscribe {
             "{topic} is not a topic of {name}, which reads {}",
             topics.join(", ")
         );
-        if *force {
-            let loss = format!(
-                "{name} will never deliver its unfinished records and dead letters of {topic}."
-            );
-            self.confirmation.request(async || Ok(Some(loss))).await?;
-        }
         let request =
             UnsubscribeRequest { group: name.clone(), topic: topic.clone(), force: *force };
-        client.unsubscribe_group(request).await?;
+        self.confirmation.change(client, Subject::Group(name), request).await?;
         let queue = client.describe_group(name).await?;
         let mut text = format!("unsubscribed {name} from {topic}");
         if queue.topics.contains(topic) {

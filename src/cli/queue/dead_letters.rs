@@ -26,7 +26,7 @@ pub(super) struct List {
     each: bool,
 }
 
-/// The options of `quipu queue redrive`, which `quipu queue drop` has, too.
+/// The options that `quipu queue redrive` and `quipu queue drop` share.
 #[derive(Debug, clap::Args)]
 pub(super) struct Change {
     #[command(flatten)]
@@ -34,6 +34,13 @@ pub(super) struct Change {
     /// At most N records [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max_records: Option<u64>,
+}
+
+/// The options of `quipu queue redrive`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Redrive {
+    #[command(flatten)]
+    change: Change,
     /// Count the records only
     #[arg(long)]
     dry_run: bool,
@@ -84,11 +91,11 @@ impl List {
 }
 
 pub(super) async fn redrive(
-    change: &Change,
+    redrive: &Redrive,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<()> {
-    let Change { filter, max_records, dry_run } = change;
+    let Redrive { change: Change { filter, max_records }, dry_run } = redrive;
     let call = client.call(RedriveRecordsRequest {
         filter: Some(filter.message()),
         max_records: max_records.unwrap_or(0),
@@ -100,7 +107,8 @@ pub(super) async fn redrive(
 
 impl Discard {
     pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-        let Change { filter, max_records, dry_run } = &self.change;
+        let Change { filter, max_records } = &self.change;
+        let dry_run = self.confirmation.dry_run;
         let mut request = DropRecordsRequest {
             filter: Some(filter.message()),
             max_records: max_records.unwrap_or(0),
@@ -122,7 +130,7 @@ impl Discard {
             request.validate_only = false;
         }
         let dropped = with_queue_hint(client, &filter.queue, client.call(request)).await?;
-        print_change("dropped", filter, *dry_run, dropped.records, None, output)
+        print_change("dropped", filter, dry_run, dropped.records, None, output)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The options and the output of each command, against real nodes or the fake cluster.
 
+mod apply;
 mod command;
 mod confirmation;
 mod connection;

@@ -98,8 +98,6 @@ pub struct State {
     /// Maximum number of sent bytes whose credit was not returned.
     pub in_flight_bytes_max: u64,
     pub groups: Groups,
-    /// Keys of the topic's configuration, besides the durability.
-    pub topic_config: Vec<(&'static str, &'static str)>,
     next_producer_id: u64,
 }
 

@@ -39,11 +39,7 @@ impl Node {
         api::Topic {
             name: TOPIC.into(),
             id: TOPIC_ID.into(),
-            config: [("durability", "fsync")]
-                .iter()
-                .chain(&state.topic_config)
-                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-                .collect(),
+            config: [("durability".to_owned(), "fsync".to_owned())].into(),
             partitions: (0..).zip(&state.partitions).map(partition).collect(),
             ..Default::default()
         }
