@@ -111,11 +111,29 @@ pub enum OffsetSpec {
     Acknowledged,
     /// The record with this offset.
     Offset(u64),
-    /// The first record appended at this time or later.
-    Time(i64),
-    /// The end of the records appended before this time. Later than [`Self::Time`] if the log
-    /// passes this time twice, because a clock was set back.
-    EndTime(i64),
+    /// The first record with this time or a later one.
+    Time(i64, Clock),
+    /// The end of the records before this time. Later than [`Self::Time`] if the log passes this
+    /// time twice, for example because a clock was set back.
+    EndTime(i64, Clock),
+}
+
+/// One of the two times of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Clock {
+    /// The time at which the leader appended the record.
+    Append,
+    /// The time that its producer gave it, or else its append time.
+    Event,
+    /// The append time, for a caller that may have meant the other one.
+    Unnamed,
+}
+
+impl OffsetSpec {
+    /// Returns true for a time whose caller has not named the clock.
+    pub(crate) fn lacks_clock(self) -> bool {
+        matches!(self, Self::Time(_, Clock::Unnamed) | Self::EndTime(_, Clock::Unnamed))
+    }
 }
 
 impl From<OffsetSpec> for api::OffsetSpec {
@@ -130,8 +148,11 @@ impl From<OffsetSpec> for api::OffsetSpec {
                 Spec::Boundary(LogBoundary::Latest.into())
             }
             OffsetSpec::Offset(offset) => Spec::Offset(offset),
-            OffsetSpec::Time(time_ms) => Spec::TimeMs(time_ms),
-            OffsetSpec::EndTime(time_ms) => Spec::EndTimeMs(time_ms),
+            OffsetSpec::Time(time_ms, Clock::Event) => Spec::EventTimeMs(time_ms),
+            OffsetSpec::EndTime(time_ms, Clock::Event) => Spec::EndEventTimeMs(time_ms),
+            // Nodes of every version know these two, and compare no clocks for another node.
+            OffsetSpec::Time(time_ms, _) => Spec::TimeMs(time_ms),
+            OffsetSpec::EndTime(time_ms, _) => Spec::EndTimeMs(time_ms),
         };
         Self { spec: Some(spec), allow_future_time: true }
     }
@@ -167,6 +188,7 @@ pub(crate) fn parse_offset_spec(
     use api::offset_spec::Spec;
     let expected = || Error::field(field, "a boundary, an offset or a time");
     let given = given.ok_or_else(expected)?;
+    let checked = |time_ms| check_time(time_ms, given.allow_future_time);
     match given.spec.ok_or_else(expected)? {
         Spec::Boundary(boundary) => match LogBoundary::try_from(boundary) {
             Ok(LogBoundary::Earliest) => Ok(OffsetSpec::Earliest),
@@ -174,10 +196,11 @@ pub(crate) fn parse_offset_spec(
             Ok(LogBoundary::Unspecified) | Err(_) => Err(expected()),
         },
         Spec::Offset(offset) => Ok(OffsetSpec::Offset(offset)),
-        Spec::TimeMs(time_ms) => check_time(time_ms, given.allow_future_time).map(OffsetSpec::Time),
-        Spec::EndTimeMs(time_ms) => {
-            check_time(time_ms, given.allow_future_time).map(OffsetSpec::EndTime)
-        }
+        Spec::TimeMs(ms) => Ok(OffsetSpec::Time(checked(ms)?, Clock::Unnamed)),
+        Spec::AppendTimeMs(ms) => Ok(OffsetSpec::Time(checked(ms)?, Clock::Append)),
+        Spec::EventTimeMs(ms) => Ok(OffsetSpec::Time(checked(ms)?, Clock::Event)),
+        Spec::EndTimeMs(ms) => Ok(OffsetSpec::EndTime(checked(ms)?, Clock::Unnamed)),
+        Spec::EndEventTimeMs(ms) => Ok(OffsetSpec::EndTime(ms, Clock::Event)),
         Spec::Group(_) => Err(expected()),
     }
 }

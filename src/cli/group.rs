@@ -3,6 +3,7 @@
 pub(crate) mod subscribe;
 
 pub(super) mod print;
+mod skip;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -42,6 +43,8 @@ enum Subcommand {
     Alter(Alter),
     /// Reset a group's offsets to replay or skip records. Active members resume from there
     Reset(Reset),
+    /// Print the record at which a group is stuck, and skip it
+    Skip(skip::Skip),
     /// Add a topic to a group, or change the filter for a topic
     Subscribe(subscribe::Subscribe),
     /// Remove a topic that the members no longer read
@@ -171,6 +174,8 @@ Examples:
   quipu -o json group describe billing | jq '[.offsets[].lag] | add'
   quipu group reset billing --from 500 --topic orders:0    replay partition 0 from offset 500
   quipu group reset billing --from 1h --dry-run
+  quipu group reset billing --from event:1h    by the records' own times
+  quipu group skip billing --topic orders:0
   quipu group create audit --topic 'orders-*' --from group:billing
 
 JSON:
@@ -178,6 +183,7 @@ JSON:
   describe         Group, and `offsets`: [GroupOffset]
   create, alter    Group
   reset            {group, dry_run, partitions: [OffsetReset]}
+  skip             the record, as `quipu consume` prints it
   delete           {group, id}
 Capitalized names are API messages: see proto/quipu/v1/group.proto.";
 
@@ -196,6 +202,7 @@ pub(super) async fn run(
         }
         Subcommand::Alter(alter) => alter.run(client, output).await?,
         Subcommand::Reset(reset) => return reset.run(client, output).await,
+        Subcommand::Skip(skip) => skip.run(client, output).await?,
         Subcommand::Subscribe(subscribe) => subscribe.run(client, output).await?,
         Subcommand::Unsubscribe(unsubscribe) => unsubscribe.run(client, output).await?,
         Subcommand::Delete(delete) => delete.run(client, output).await?,

@@ -7,9 +7,10 @@ use crate::output::tell;
 
 const EXPECTED: &str = "use earliest, latest, an offset (42), now, an age (2h), a local date or \
                         time (2026-12-01 10:00) or a time with a zone (2026-12-01T10:00:00+01:00)";
+const CLOCKS: &str = "; before a time, event: or append: names its clock";
 
-/// Parses `earliest`, `latest`, an offset or a time. A time may begin with `@`, and an age with
-/// `-`.
+/// Parses `earliest`, `latest`, an offset or a time. A time may begin with its clock and with `@`,
+/// and an age with `-`.
 pub(super) fn parse_start(text: &str) -> Result<OffsetSpec, String> {
     parse_start_or(text, "")
 }
@@ -26,9 +27,18 @@ pub(super) fn parse_start_or(text: &str, other: &str) -> Result<OffsetSpec, Stri
     if let Ok(offset) = text.parse() {
         return Ok(OffsetSpec::Offset(offset));
     }
-    match parse_local_time(text) {
-        Ok(time_ms) => Ok(OffsetSpec::TimeMs(time_ms)),
-        Err(TimeError::Invalid) => Err(format!("{EXPECTED}{other}")),
+    let (by_clock, time): (fn(i64) -> OffsetSpec, _) = match text.split_once(':') {
+        Some((clock, time)) if clock.eq_ignore_ascii_case("event") => {
+            (OffsetSpec::EventTimeMs, time)
+        }
+        Some((clock, time)) if clock.eq_ignore_ascii_case("append") => {
+            (OffsetSpec::AppendTimeMs, time)
+        }
+        _ => (OffsetSpec::TimeMs, text),
+    };
+    match parse_local_time(time.trim()) {
+        Ok(time_ms) => Ok(by_clock(time_ms)),
+        Err(TimeError::Invalid) => Err(format!("{EXPECTED}{other}{CLOCKS}")),
         Err(cause) => Err(cause.to_string()),
     }
 }
@@ -44,6 +54,17 @@ pub(super) fn parse_group_start(text: &str) -> Result<GroupStart, String> {
         return Ok(GroupStart::Group(group.to_owned()));
     }
     parse_start_or(text, ", or the position of another group (group:NAME)").map(GroupStart::At)
+}
+
+/// Returns the time of a position, by whichever clock.
+pub(super) fn time_of(spec: OffsetSpec) -> Option<i64> {
+    match spec {
+        OffsetSpec::TimeMs(time_ms)
+        | OffsetSpec::AppendTimeMs(time_ms)
+        | OffsetSpec::EventTimeMs(time_ms)
+        | OffsetSpec::FutureTimeMs(time_ms) => Some(time_ms),
+        OffsetSpec::Earliest | OffsetSpec::Latest | OffsetSpec::Offset(_) => None,
+    }
 }
 
 /// Prints how a command has understood a time, before it changes anything.
@@ -63,14 +84,18 @@ impl Consent {
     /// Returns the start that is sent to the server.
     pub(super) fn apply(self, start: OffsetSpec) -> OffsetSpec {
         match start {
-            OffsetSpec::TimeMs(time_ms) if self.allow_future => OffsetSpec::FutureTimeMs(time_ms),
+            OffsetSpec::TimeMs(ms) | OffsetSpec::AppendTimeMs(ms) if self.allow_future => {
+                OffsetSpec::FutureTimeMs(ms)
+            }
             start => start,
         }
     }
 
     /// Returns the start of a group that is sent to the server. Prints it if it is a time.
     pub(super) fn apply_to_group(self, start: GroupStart) -> GroupStart {
-        if let GroupStart::At(OffsetSpec::TimeMs(time_ms)) = start {
+        if let GroupStart::At(at) = start
+            && let Some(time_ms) = time_of(at)
+        {
             announce_time(time_ms);
         }
         match start {
@@ -94,7 +119,7 @@ mod tests {
         for text in
             ["-1", "early", "@", "@-", "@42", "yesterday", "15parsecs", "group:g", "ä+01:00"]
         {
-            assert_eq!(parse_start(text).unwrap_err(), EXPECTED, "{text}");
+            assert_eq!(parse_start(text).unwrap_err(), [EXPECTED, CLOCKS].concat(), "{text}");
         }
     }
 

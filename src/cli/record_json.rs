@@ -8,6 +8,7 @@ use bytes::Bytes;
 use quipu_client::Record;
 use quipu_protocol::batch::{HeaderLine, HexOrText, RecordLine, split_schema_id};
 use quipu_protocol::types::text::time;
+use quipu_protocol::types::{DefaultZone, parse_time};
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -46,8 +47,8 @@ pub(super) struct InputLine {
     pub(super) partition: Option<u32>,
     #[serde(rename = "offset")]
     _offset: Option<u64>,
-    #[serde(rename = "append_time")]
-    _append_time: Option<String>,
+    append_time: Option<String>,
+    /// [`Self::parse`] falls back to `append_time`, so that a copy keeps the time of its original.
     pub(super) event_time_ms: Option<i64>,
     #[serde(default, deserialize_with = "optional_bytes")]
     pub(super) key: Option<Bytes>,
@@ -86,6 +87,10 @@ impl InputLine {
         let mut parsed = parsed.map_err(|error| {
             serde_json::Error::custom(error.to_string().replace(" at line 1 column", " at column"))
         })?;
+        if let (None, Some(text)) = (parsed.event_time_ms, &parsed.append_time) {
+            let invalid = |_| serde_json::Error::custom("`append_time` must be a time of RFC 3339");
+            parsed.event_time_ms = Some(parse_time(text, DefaultZone::Utc).map_err(invalid)?);
+        }
         if let Some(id) = parsed.schema_id {
             let Some(value) = &parsed.value else {
                 return Err(serde::de::Error::custom("a `schema_id` needs a value"));

@@ -35,6 +35,7 @@ mod credit;
 mod decode;
 mod error;
 mod group;
+mod latest;
 mod link;
 mod producer;
 mod queue;
@@ -51,12 +52,13 @@ pub use admin::GroupStart;
 pub use append::{Append, Condition};
 use connection::Nodes;
 pub use connection::check_address;
-pub use consumer::{Consumer, ConsumerConfig, Event, OffsetSpec, Replay};
+pub use consumer::{Batch, Consumer, ConsumerConfig, Event, OffsetSpec, Replay};
 pub use error::{Error, ErrorDetail, FailureSource};
 pub use group::{
     Assigned, Commit, CommitFuture, GroupConsumer, GroupConsumerConfig, GroupEvent, Lost,
     Rebalance, Revoked, RevokedPartitions, TopicPartition,
 };
+pub use latest::Latest;
 pub use producer::{
     BATCHES_IN_FLIGHT_MAX, DeliveryFuture, Producer, ProducerConfig, RecordMetadata,
 };

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quipu_api::commands::execute_one;
-use quipu_api::convert::OffsetSpec;
+use quipu_api::convert::{Clock, OffsetSpec};
 use quipu_api::peer::{CallSource, RequestContext};
 use quipu_api::progress::partitions;
 use quipu_api::read::offsets::look_up;
@@ -77,7 +77,7 @@ impl StartCheck {
     ) -> Result<(), Error> {
         let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
         let target = partitions::target(topic, partition);
-        let spec = OffsetSpec::Time(self.started_ms);
+        let spec = OffsetSpec::Time(self.started_ms, Clock::Append);
         let found = look_up(&self.context, &topic.name, vec![(spec, target)], call).await?;
         let found = found.first().ok_or(Error::Unexpected("a look-up found nothing"))?;
         if start <= found.acknowledged_end {

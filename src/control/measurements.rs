@@ -79,6 +79,7 @@ impl Task for Measurer {
         let state = context.node().state();
         context.counters().retain_topics(|id| !state.is_deleted(id.into()));
         context.clients().usages.retain(|name| name == ADMIN || state.user(name).is_some());
+        context.key_index().trim(|log| context.node().replica(log));
         Ok(())
     }
 

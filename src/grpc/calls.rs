@@ -302,6 +302,9 @@ fn dispatch(call: Call) -> Answering {
             let context = call.context.waiting(fetch::wait_of(&request));
             fetch::serve(&call.state, request, context, call.client.disconnect()).await
         }),
+        Method::FetchLatest => call.unary(async |call, request| {
+            gate::fetch_latest(&call.state, &call.caller, request, call.context).await
+        }),
         Method::Consume => call.stream(async |state, caller, request, stream| {
             consume::consume(state, messages(Method::Consume, caller, request)?, stream).await
         }),

@@ -5,10 +5,9 @@
 //!   Streams and Connect would miss committed records when they restore their state.
 
 use quipu_api::Error;
-use quipu_api::convert::OffsetSpec;
+use quipu_api::convert::{Clock, OffsetSpec};
 use quipu_api::gate::to;
 use quipu_api::tasks::join_limited;
-use quipu_engine::storage::LEAD_MS_MIN;
 
 use super::client::Client;
 use super::error::{self, INVALID_REQUEST, NONE, REQUEST_TIMED_OUT};
@@ -110,7 +109,7 @@ async fn find(
     let spec = match timestamp {
         LATEST | LATEST_TIMESTAMP => OffsetSpec::Readable,
         EARLIEST | EARLIEST_LOCAL => OffsetSpec::Earliest,
-        0.. => stored_from(timestamp, LEAD_MS_MIN),
+        0.. => OffsetSpec::Time(timestamp, Clock::Event),
         _ => return ListOffsetsPartitionResponse { error_code: INVALID_REQUEST, ..response },
     };
     match find_offset(client, topic, partition_of(partition_index), spec, timestamp).await {
@@ -138,12 +137,6 @@ async fn find(
             ListOffsetsPartitionResponse { error_code, ..response }
         }
     }
-}
-
-/// Returns the place at which the search for a timestamp begins. The log has an index only for the
-/// time of storing, and timestamps can be up to `lead_ms` later than that.
-fn stored_from(timestamp: i64, lead_ms: u64) -> OffsetSpec {
-    OffsetSpec::Time(timestamp.saturating_sub_unsigned(lead_ms).max(0))
 }
 
 /// A found offset. -1 stands for none, and for no time.
@@ -184,11 +177,10 @@ async fn find_offset(
             acknowledged_end,
         });
     }
-    let mut found = topic.find_offset(target, spec, call).await?;
-    if found.event_time_lead_ms > LEAD_MS_MIN {
-        let earlier = stored_from(requested, found.event_time_lead_ms);
-        found = topic.find_offset(target, earlier, call).await?;
-    }
+    let found = match spec {
+        OffsetSpec::Time(time_ms, _) => topic.before_event(target, time_ms, call).await?,
+        spec => topic.find_offset(target, spec, call).await?,
+    };
     let leader_epoch = epoch(&client.server.gate, found.leader_epoch);
     let acknowledged_end = found.acknowledged_end.max(found.high_watermark) as i64;
     let result = |offset, time_ms| Found { offset, time_ms, leader_epoch, acknowledged_end };

@@ -19,8 +19,8 @@ use quipu_protocol::proto::limits::PEER_MESSAGE_BYTES_MAX;
 use quipu_protocol::proto::stream::{self, Client, Share};
 use quipu_protocol::proto::v1::consume_response::Message;
 use quipu_protocol::proto::v1::{
-    Assignment, ConsumeAssign, ConsumeData, ConsumeGap, ConsumeRequest, ConsumeResponse,
-    ErrorReason, Position, StoredRecord, consume_request,
+    Assignment, ConsumeAssign, ConsumeAssigned, ConsumeData, ConsumeGap, ConsumeRequest,
+    ConsumeResponse, ErrorReason, Position, StoredRecord, consume_request,
 };
 
 use quipu_protocol::newest::{Newest, Rank};
@@ -104,6 +104,8 @@ pub(super) struct Selection {
     /// Only records with this text in the key, the value or a header.
     pub text: Option<Finder<'static>>,
     pub filter: Option<Filter>,
+    /// The only key that the stream delivers. Positions name it, so that they fit no other key.
+    pub key: Option<Bytes>,
     /// Continue with new records. Otherwise, the response ends where the partitions ended when it
     /// began.
     pub follows: bool,
@@ -177,6 +179,7 @@ impl Reader {
     ) -> Result<Self, Status> {
         let topic = request.topic.clone();
         let mut next = request.position.clone().unwrap_or_default();
+        next.key = selection.key.clone().or(next.key);
         let request = ConsumeRequest { message: Some(consume_request::Message::Assign(request)) };
         let requests = call::with_head(head, tokio_stream::once(Ok(request)));
         let path = Method::Consume.path();
@@ -186,7 +189,7 @@ impl Reader {
         else {
             return Err(Status::internal("the stream did not begin with its partitions"));
         };
-        let assigned = assigned.assignments;
+        let ConsumeAssigned { assignments: assigned, warning } = assigned;
         next.offsets.extend(assigned.iter().map(|a| (a.partition, a.next_offset)));
         next.reading_since_ms = assigned.first().map_or(0, |a| a.reading_since_ms);
         next.topic_id = assigned.first().map_or_default(|a| a.topic_id.clone());
@@ -207,6 +210,9 @@ impl Reader {
             out: Vec::new(),
             has_ended: false,
         };
+        if !warning.is_empty() {
+            reader.out.extend(reader.selection.format.event("warning", &json!(warning)));
+        }
         for Assignment { partition, next_offset, high_watermark, log_start_offset, .. } in assigned
         {
             if let Some(count) = reader.selection.newest

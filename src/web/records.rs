@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
@@ -201,9 +202,17 @@ impl Start {
             return Ok(Self::At(Spec::Offset(offset)));
         }
         let expected = "earliest, latest, an offset (42), an age (15m), a time \
-                        (2026-12-01T10:00:00Z; write + as %2B) or a position (0:42,1:7)";
-        match parse_time(from, DefaultZone::Utc) {
-            Ok(time_ms) => Ok(Self::At(Spec::TimeMs(time_ms))),
+                        (2026-12-01T10:00:00Z; write + as %2B), either after event: or append:, or \
+                        a position (0:42,1:7)";
+        let (by_clock, time): (fn(i64) -> Spec, _) = match from.split_once(':') {
+            Some((clock, time)) if clock.eq_ignore_ascii_case("event") => (Spec::EventTimeMs, time),
+            Some((clock, time)) if clock.eq_ignore_ascii_case("append") => {
+                (Spec::AppendTimeMs, time)
+            }
+            _ => (Spec::TimeMs, from),
+        };
+        match parse_time(time, DefaultZone::Utc) {
+            Ok(time_ms) => Ok(Self::At(by_clock(time_ms))),
             Err(TimeError::Invalid) => Err(Error::field("from", expected)),
             Err(cause) => Err(Error::field("from", format!("one time: {cause}"))),
         }
@@ -218,7 +227,7 @@ async fn consume(
     threads: TextThreads,
     head: &Parts,
 ) -> Result<Response<Body>, Status> {
-    let known = ["last", "from", "partition", "max_records", "contains", "filter", "follow"];
+    let known = ["last", "from", "key", "partition", "max_records", "contains", "filter", "follow"];
     let query = Query::of(&head.uri, &known)?;
     let start = Start::of(&query, &head.headers)?;
     let newest = if let Start::Newest(count) = start { Some(count) } else { None };
@@ -231,6 +240,8 @@ async fn consume(
     }
     let text = query.get("contains").filter(|text| !text.is_empty());
     let filter = parse_filter(query.get("filter").unwrap_or_default())?;
+    let key = query.get("key").map(|key| Bytes::copy_from_slice(key.as_bytes()));
+    let only_key = filter.as_ref().and_then(Filter::only_key).map(|key| key.to_owned().into());
     let follows = query.flag("follow")?;
     let accepted = head.headers.get(ACCEPT).map_or_default(HeaderValue::as_bytes);
     let format =
@@ -238,7 +249,7 @@ async fn consume(
     let partitions = query.numbers("partition")?;
     let mut start = match start {
         // The newest records that match can be anywhere.
-        Start::Newest(_) if text.is_some() || filter.is_some() => {
+        Start::Newest(_) if text.is_some() || filter.is_some() || key.is_some() => {
             Start::At(Spec::Boundary(LogBoundary::Earliest.into()))
         }
         start => start,
@@ -258,19 +269,14 @@ async fn consume(
         records_max: records_max.unwrap_or(u64::MAX),
         text: text.map(|text| Finder::new(text).into_owned()),
         filter,
+        key: key.clone(),
         follows,
     };
     let reader = loop {
         let request =
             assign(port.clone(), head, topic.clone(), partitions.clone(), start.clone()).await?;
-        let mut request = ConsumeAssign { end: end.map(Into::into), ..request };
-        // The node then skips other keys without decoding them. The search for the newest records
-        // must count all of them.
-        if let Some(key) = selection.filter.as_ref().and_then(Filter::only_key)
-            && newest.is_none()
-        {
-            request.key = Some(key.to_owned().into());
-        }
+        let key = key.clone().or(only_key.clone());
+        let request = ConsumeAssign { end: end.map(Into::into), key, ..request };
         let selection = selection.clone();
         let opening =
             Reader::open(port.clone(), head, request, selection, client.clone(), threads.clone());

@@ -27,6 +27,7 @@ mod cluster;
 mod conditional;
 mod disk;
 mod groups;
+mod history;
 mod kafka;
 mod kernel;
 mod large_records;

@@ -295,9 +295,20 @@ pub fn in_transaction(
     id: &str,
     topic: &str,
     value: &str,
+    producer: (i64, i16, i32),
+) -> ProduceRequest {
+    let record = Record { value: Some(value.as_bytes()), ..Record::default() };
+    record_in_transaction(id, topic, record, producer)
+}
+
+/// Like [`in_transaction`], for any record.
+pub fn record_in_transaction(
+    id: &str,
+    topic: &str,
+    record: Record<'_>,
     (producer_id, epoch, sequence): (i64, i16, i32),
 ) -> ProduceRequest {
-    let mut records = BytesMut::from(batch(&[value.to_owned()], Some((producer_id, sequence))));
+    let mut records = BytesMut::from(batch_of([record], Some((producer_id, sequence))));
     records[22] |= 0x10;
     records[51..53].copy_from_slice(&epoch.to_be_bytes());
     sign(&mut records);

@@ -1,17 +1,21 @@
 //! Resolves the partitions that a client names, with their start and end offsets.
 
 use std::collections::BTreeSet;
+use std::iter::zip;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use quipu_protocol::proto::v1::{self as api, Assignment, ConsumeAssign, PartitionStart};
+use quipu_protocol::proto::v1::{
+    self as api, Assignment, ConsumeAssign, PartitionOffset, PartitionStart,
+};
 
 use super::multi_fetch::Position;
 use crate::context::lookup::PartitionRef;
 use crate::convert::{OffsetSpec, parse_offset_spec};
 use crate::peer::{CallSource, RequestContext};
 use crate::queue::declared::check_topic_not_exclusive;
+use crate::read::latest::partitions_to_read;
 use crate::read::offsets::{look_up, resolve_start_offsets};
-use crate::read::position;
+use crate::read::{clocks, position};
 use crate::{Context, Error, Freshness};
 
 /// Partitions, each with the offsets at which reading begins and ends.
@@ -28,11 +32,15 @@ struct Wanted {
 }
 
 /// Looks up the partitions of a request, and the offsets at which reading begins and ends.
+/// Also returns the warning of [`clocks::compare`].
 pub(super) async fn assign(
     context: &Context,
     request: &ConsumeAssign,
     call: RequestContext,
-) -> Result<Assigned, Error> {
+) -> Result<(Assigned, Option<String>), Error> {
+    if request.in_key_partition && (request.key.is_none() || request.end.is_none()) {
+        return Err(Error::field("in_key_partition", "false, unless there are `key` and `end`"));
+    }
     if let Some(from) = &request.position {
         position::check_key("position", from, request.key.as_ref())?;
     }
@@ -51,9 +59,17 @@ pub(super) async fn assign(
     };
     let found = context.lookup(&request.topic, "").await?;
     let reading_since_ms = position::reading_since_ms(found.topic(), request, &starts)?;
-    let ends = ends(context, &request.topic, &wanted, call).await?;
+    let ends = ends(context, &request.topic, &wanted, &starts, call).await?;
     let mut assigned = Vec::with_capacity(wanted.len());
-    for ((wanted, start), end_offset) in wanted.iter().zip(starts).zip(ends) {
+    let mut by_time = Vec::new();
+    for ((wanted, start), end) in wanted.iter().zip(starts).zip(ends) {
+        let end_offset = end.as_ref().map(|end| end.offset);
+        if wanted.start.lacks_clock() {
+            by_time.push((wanted.target, start.clone()));
+        }
+        if wanted.end.is_some_and(OffsetSpec::lacks_clock) {
+            by_time.extend(end.map(|end| (wanted.target, end)));
+        }
         let position = Position {
             next_offset: wanted.resumed_at.unwrap_or(start.offset),
             high_watermark: start.high_watermark,
@@ -65,7 +81,7 @@ pub(super) async fn assign(
         };
         assigned.push((wanted.target, position));
     }
-    Ok(assigned)
+    Ok((assigned, clocks::compare(context, &request.topic, by_time, call).await))
 }
 
 /// Returns the position of a request if the stream must continue it without a gap.
@@ -136,7 +152,7 @@ async fn wait_for_addition(
         partitions: partitions.collect(),
         ..ConsumeAssign::default()
     };
-    assign(context, &request, RequestContext::with_default_timeout(origin)).await
+    Ok(assign(context, &request, RequestContext::with_default_timeout(origin)).await?.0)
 }
 
 /// Describes a partition as the response does.
@@ -178,10 +194,11 @@ async fn wanted(context: &Context, request: &ConsumeAssign) -> Result<Vec<Wanted
             // added.
             context.state(Freshness::Recent).await?;
         }
-        let count = context.lookup(topic, id).await?.topic().partitions.len() as u32;
+        let key = request.key.as_ref().filter(|_| request.in_key_partition);
+        let to_read = partitions_to_read(context.lookup(topic, id).await?.topic(), key);
         // A partition of the position that the topic lacks is reported below.
         let known = offsets.into_iter().flat_map(|offsets| offsets.keys().copied());
-        for partition in BTreeSet::from_iter((0..count).chain(known)) {
+        for partition in BTreeSet::from_iter(to_read.into_iter().chain(known)) {
             partitions.push(PartitionStart { partition, ..PartitionStart::default() });
         }
     }
@@ -220,41 +237,38 @@ fn parse_end(
     match parse_offset_spec(field, Some(api::OffsetSpec { allow_future_time: true, ..end }))? {
         // A client that has stored a record must find it in its replay.
         OffsetSpec::Readable => Ok(Some(OffsetSpec::Acknowledged)),
-        OffsetSpec::Time(time_ms) => Ok(Some(OffsetSpec::EndTime(time_ms))),
+        OffsetSpec::Time(time_ms, clock) => Ok(Some(OffsetSpec::EndTime(time_ms, clock))),
         end => Ok(Some(end)),
     }
 }
 
-/// Returns the end offset of each partition that has an end.
+/// Returns the end of each partition that has an end.
 async fn ends(
     context: &Context,
     topic: &str,
     wanted: &[Wanted],
+    starts: &[PartitionOffset],
     call: RequestContext,
-) -> Result<Vec<Option<u64>>, Error> {
-    let mut questions = Vec::new();
-    for wanted in wanted {
-        match wanted.end {
-            None => {}
-            // The offset need not exist.
-            Some(OffsetSpec::Offset(_)) => {
-                questions.push((OffsetSpec::Acknowledged, wanted.target));
-            }
-            Some(end) => questions.push((end, wanted.target)),
-        }
-    }
-    let mut answers = look_up(context, topic, questions, call).await?.into_iter();
+) -> Result<Vec<Option<PartitionOffset>>, Error> {
+    let question = |wanted: &Wanted, start: &PartitionOffset| match wanted.end? {
+        // The leader that has answered for the start has named its end, too.
+        OffsetSpec::Offset(_) | OffsetSpec::Acknowledged if start.leader_epoch > 0 => None,
+        // The offset need not exist.
+        OffsetSpec::Offset(_) => Some((OffsetSpec::Acknowledged, wanted.target)),
+        end => Some((end, wanted.target)),
+    };
+    let questions = zip(wanted, starts).filter_map(|(wanted, start)| question(wanted, start));
+    let mut answers = look_up(context, topic, questions.collect(), call).await?.into_iter();
     let mut ends = Vec::with_capacity(wanted.len());
-    for wanted in wanted {
-        let Some(end) = wanted.end else {
-            ends.push(None);
-            continue;
+    for (wanted, start) in zip(wanted, starts) {
+        let mut found = match question(wanted, start) {
+            Some(_) => answers.next().expect("each question has an answer"),
+            None => PartitionOffset { offset: start.acknowledged_end, ..start.clone() },
         };
-        let found = answers.next().expect("each question has an answer");
-        ends.push(Some(match end {
-            OffsetSpec::Offset(offset) => offset.min(found.offset),
-            _ => found.offset,
-        }));
+        if let Some(OffsetSpec::Offset(offset)) = wanted.end {
+            found.offset = found.offset.min(offset);
+        }
+        ends.push(wanted.end.map(|_| found));
     }
     Ok(ends)
 }

@@ -533,7 +533,7 @@ impl Member {
             log_start_offset: position.log_start_offset,
             end_offset: None,
         };
-        let assigned = api::ConsumeAssigned { assignments: vec![assignment] };
+        let assigned = api::ConsumeAssigned { assignments: vec![assignment], ..Default::default() };
         self.outputs.push(Output::Send(Response::Assigned(assigned)));
         if self.has_manual_start && !is_resumed {
             if !self.is_awaited() {

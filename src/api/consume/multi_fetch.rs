@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quipu_engine::cluster::{Rejection, State};
@@ -163,6 +164,8 @@ pub(super) struct MultiFetcher {
     throttle: Throttle,
     /// The group whose filters apply.
     pub(super) group: Option<Id>,
+    /// The only key whose batches are needed.
+    pub(super) key: Option<Bytes>,
     parts: BTreeMap<u64, PartitionReader>,
     ready: VecDeque<u64>,
     reading: FuturesUnordered<Read>,
@@ -191,6 +194,7 @@ impl MultiFetcher {
             client,
             throttle,
             group: None,
+            key: None,
             is_stalled: false,
             parts: BTreeMap::new(),
             ready: VecDeque::new(),
@@ -334,7 +338,8 @@ impl MultiFetcher {
             self.reserved += i64::from(bytes);
             // A read does not wait for new records, because it would hold its credit meanwhile.
             // `wait_for_more` does the waiting.
-            let request = request(part, bytes, Duration::ZERO);
+            let request =
+                FetchRequest { key: self.key.clone(), ..request(part, bytes, Duration::ZERO) };
             let context = self.context.clone();
             let client = self.client.clone();
             let call = RequestContext::with_default_timeout(self.origin);

@@ -162,9 +162,10 @@ impl Stream {
         request: api::ConsumeAssign,
         origin: CallSource,
     ) -> Result<(), Error> {
-        let feed = self.fetcher(origin, request.credit_bytes)?;
+        let mut feed = self.fetcher(origin, request.credit_bytes)?;
+        feed.key.clone_from(&request.key);
         let call = RequestContext::with_default_timeout(origin);
-        let assigned = assign::assign(&self.context, &request, call).await?;
+        let (assigned, warning) = assign::assign(&self.context, &request, call).await?;
         let additions = assign::additions(&self.context, &request, &assigned, origin);
         let mut running = Running::new(
             self,
@@ -175,7 +176,7 @@ impl Stream {
         running.key_filter = request.key.map(|key| Arc::new(Filter::of_key(&key)));
         running.topic = request.topic;
         running.additions = additions;
-        running.on_assigned(assigned);
+        running.on_assigned(assigned, warning);
         running.run().await
     }
 }
@@ -281,7 +282,7 @@ impl Running {
                 None => self.stream.is_open = false,
             },
             done = step_member(&mut self.member) => done?,
-            Some(added) = self.additions.next() => self.on_assigned(added?),
+            Some(added) = self.additions.next() => self.on_assigned(added?, None),
             permit = self.stream.responses.clone().reserve_owned(), if !is_idle => {
                 let Ok(permit) = permit else { return Ok(false) };
                 self.send_first(permit);
@@ -327,13 +328,14 @@ impl Running {
     }
 
     /// Announces partitions of a stream without a group, and begins to read them.
-    fn on_assigned(&mut self, assigned: Assigned) {
+    fn on_assigned(&mut self, assigned: Assigned, warning: Option<String>) {
         let mut assignments = Vec::with_capacity(assigned.len());
         for (target, position) in assigned {
             assignments.push(assign::describe(&self.topic, &target, position));
             self.feed.add(target.partition.into(), self.topic.clone(), target, position);
         }
-        self.outbox.push_back(Response::Assigned(api::ConsumeAssigned { assignments }));
+        let warning = warning.unwrap_or_default();
+        self.outbox.push_back(Response::Assigned(api::ConsumeAssigned { assignments, warning }));
     }
 
     /// Returns the number of single records that the next message may have. With 0, no records are

@@ -13,7 +13,7 @@ use quipu_engine::cluster::command::Node;
 use quipu_engine::group::Group;
 use quipu_engine::group::subscription::reads;
 use quipu_protocol::proto::internal::{
-    Advance, GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords,
+    Advance, CrashLoop, GetMeasurementsRequest, GetMeasurementsResponse, GroupLag, MissedRecords,
     ProducedBytes, ReplicaSize, Stall,
 };
 use quipu_protocol::types::{Id, LogId, now_ms};
@@ -87,6 +87,7 @@ pub struct Measurements {
     /// The time of the last advance of each member, by the ids of its group and of itself.
     advances: HashMap<(Id, Id), i64>,
     pub stalls: Vec<Stall>,
+    pub crash_loops: Vec<CrashLoop>,
     pub missed: BTreeMap<Id, MissedRecords>,
     pub unreadable: BTreeMap<Id, MissedRecords>,
 }
@@ -151,6 +152,7 @@ impl Measurements {
             *last_ms = time_ms.max(*last_ms);
         }
         self.stalls.extend(node.stalls);
+        self.crash_loops.extend(node.crash_loops);
         for (totals, of_node) in
             [(&mut self.missed, node.missed), (&mut self.unreadable, node.unreadable)]
         {

@@ -9,7 +9,8 @@
 //! | `producer_ids` | hands out the ids of producers |
 //! | `measurements`, `history` | sizes and lags on all nodes, and the load of the last hour |
 //! | `lines`, `read_ahead` | the workers that wait for records, and the records that come next |
-//! | `key_orders`, `obstacle`, `pair`, `scanned`, `time_index`, `writers` | the state of features |
+//! | `key_index`, `time_index` | what reads have learned about keys and times |
+//! | `key_orders`, `obstacle`, `pair`, `scanned`, `writers` | the state of features |
 //!
 //! # Invariants
 //! * Expensive decompression and reads that may wait for the disk run on separate threads, so that
@@ -18,6 +19,7 @@
 pub mod balancer;
 pub(crate) mod freshness;
 pub(crate) mod history;
+pub mod key_index;
 pub(crate) mod key_orders;
 mod lines;
 pub mod lookup;
@@ -51,6 +53,7 @@ use tokio::time::{Instant, sleep};
 
 use self::balancer::BalancerChecks;
 use self::freshness::{Confirmations, Freshness};
+use self::key_index::KeyIndex;
 use self::key_orders::KeyOrders;
 use self::lines::Lines;
 use self::measurements::Measured;
@@ -124,6 +127,7 @@ struct Inner {
     scanned: Scanned,
     lines: Lines,
     read_ahead: ReadAhead,
+    key_index: KeyIndex,
     key_orders: KeyOrders,
     time_index: TimeIndex,
     writers: Writers,
@@ -184,6 +188,7 @@ impl Context {
             scanned: Scanned::default(),
             lines: Lines::default(),
             read_ahead: ReadAhead::new(limits.client_memory_bytes / 32),
+            key_index: KeyIndex::new(limits.key_index_bytes),
             key_orders: KeyOrders::default(),
             time_index: TimeIndex::default(),
             writers: Writers::default(),
@@ -234,6 +239,11 @@ impl Context {
 
     pub(crate) fn key_orders(&self) -> &KeyOrders {
         &self.0.key_orders
+    }
+
+    /// Returns the index for reads by key.
+    pub fn key_index(&self) -> &KeyIndex {
+        &self.0.key_index
     }
 
     pub(crate) fn time_index(&self) -> &TimeIndex {

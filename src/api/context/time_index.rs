@@ -1,4 +1,4 @@
-//! The latest timestamps in the ranges of offsets that searches by time have read.
+//! The earliest and latest timestamps in the ranges of offsets that searches by time have read.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -33,6 +33,8 @@ pub(crate) struct ReadRange {
     /// No record of the range has a later timestamp. The record with this timestamp may have been
     /// deleted.
     pub(crate) latest_ms: i64,
+    /// Likewise, no record has an earlier timestamp.
+    pub(crate) earliest_ms: i64,
     reads: u32,
 }
 
@@ -51,10 +53,15 @@ impl TimeIndex {
         if offset < range.end { Some(*range) } else { None }
     }
 
-    /// Remembers that no record in `offsets` has a timestamp after `latest_ms`. Merges adjacent
+    /// Remembers the limits of the timestamps of the records in `offsets`. Merges adjacent
     /// reads into one range to save memory, but only `READS_PER_RANGE` of them, because a search
     /// may have to read a whole range again.
-    pub(crate) fn add(&self, log: LogKey, offsets: Range<u64>, latest_ms: i64) {
+    pub(crate) fn add(
+        &self,
+        log: LogKey,
+        offsets: Range<u64>,
+        (earliest_ms, latest_ms): (i64, i64),
+    ) {
         let mut all = self.lock();
         if all.count >= RANGES_MAX {
             *all = Ranges::default();
@@ -67,11 +74,15 @@ impl TimeIndex {
             *before = ReadRange {
                 end: offsets.end,
                 latest_ms: latest_ms.max(before.latest_ms),
+                earliest_ms: earliest_ms.min(before.earliest_ms),
                 reads: before.reads + 1,
             };
             return;
         }
-        ranges.insert(offsets.start, ReadRange { end: offsets.end, latest_ms, reads: 1 });
+        ranges.insert(
+            offsets.start,
+            ReadRange { end: offsets.end, latest_ms, earliest_ms, reads: 1 },
+        );
         all.count += 1;
     }
 }

@@ -201,6 +201,19 @@ pub async fn check_fetch(
     check_topic_not_exclusive(&request.topic, &found.topic().config)
 }
 
+/// Serves a FetchLatest request.
+pub async fn fetch_latest(
+    context: &Context,
+    caller: &Caller,
+    request: api::FetchLatestRequest,
+    call: RequestContext,
+) -> Result<api::FetchLatestResponse, Error> {
+    let found = context.lookup(&request.topic, "").await?;
+    check_topic_not_exclusive(&request.topic, &found.topic().config)?;
+    caller.throttle().wait_to_read(call.time_left() / 2).await?;
+    crate::read::latest::fetch_latest(context, caller.throttle(), request, call).await
+}
+
 /// Serves a Produce request with a condition, which also needs the permission to read: a conflict
 /// reveals that a key exists.
 pub async fn produce_conditionally(

@@ -77,7 +77,7 @@ use quipu_protocol::tls::NodeTls;
 pub use self::authorized::{Authorized, NamesObject};
 pub use self::caller::{Caller, NO_NEEDS, Origin, ReadTurn, WriteTurn};
 pub use self::calls::{
-    Call, check_fetch, create_amqp_queue, produce_conditionally, subscribe, unbind,
+    Call, check_fetch, create_amqp_queue, fetch_latest, produce_conditionally, subscribe, unbind,
 };
 pub use self::groups::GroupStore;
 pub use self::publish::{Destinations, Outbox};

@@ -131,6 +131,16 @@ impl<A: OnTopic> Authorized<A> {
         Some((replica.log_start(), replica.status()))
     }
 
+    /// Returns an offset before which all records have an event time before `time_ms`.
+    pub async fn before_event(
+        &self,
+        target: PartitionRef,
+        time_ms: i64,
+        call: RequestContext,
+    ) -> Result<PartitionOffset, Error> {
+        crate::read::offsets::before_event(self.context(), self.name(), target, time_ms, call).await
+    }
+
     /// Prepares a search for timestamps from the offset `start` to the high watermark in `end`.
     pub fn search<'a>(
         &'a self,

@@ -32,6 +32,7 @@ use crate::exchange::publish::KEY_BYTES_MAX;
 use crate::names::shown_route;
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
+use crate::progress::partitions::GroupStart;
 use crate::progress::{lag, partitions};
 use crate::queue::declared;
 use crate::queue::declared::{check_not_exclusive, check_topic_not_exclusive};
@@ -60,16 +61,16 @@ pub async fn create(
             return Err(Error::field("own_topic", "given without topics, start and validate_only"));
         }
         request.topics.push(request.name.clone());
-        StartOffset::Earliest(true)
+        GroupStart::EARLIEST
     } else {
-        partitions::parse_start_offset(request.start.clone(), "start")?
+        GroupStart::parse(request.start.clone(), "start")?
     };
     let webhook = match request.webhook.take() {
         // A new group has no earlier webhook, hence `None`.
         Some(given) => Some(webhook::checked(context, given, None).await?),
         None => None,
     };
-    let mut group = group_of(&request, start.clone(), webhook)?;
+    let mut group = group_of(&request, start.stored(), webhook)?;
     group.check_subscriptions()?;
 
     let find = || {

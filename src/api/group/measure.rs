@@ -10,7 +10,7 @@ use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{Handle, Position, QueueCounts};
 use quipu_engine::storage::{self, Access, LogReader};
 use quipu_protocol::proto::internal::{
-    Advance, GetMeasurementsResponse, GroupLag, QueueTotals, Stall,
+    Advance, CrashLoop, GetMeasurementsResponse, GroupLag, QueueTotals, Stall,
 };
 use quipu_protocol::types::{Id, LogId, now_ms};
 use tokio::task::{spawn_blocking, yield_now};
@@ -24,6 +24,9 @@ const STALLED_MIN_MS: i64 = 10_000;
 /// Time past a topic's age limit from which a queue counts as holding a record. Retention itself is
 /// about as late.
 const OVERDUE_MIN_MS: u64 = 60_000;
+/// The number of members that must have begun at one offset in vain. A deployment or a rebalance
+/// can move a partition once or twice while its first record is being processed.
+const CRASH_LOOP_STARTS_MIN: u32 = 3;
 
 /// What a node remembers about the members of groups from one measurement to the next.
 #[derive(Debug, Default)]
@@ -32,6 +35,18 @@ pub struct Progress {
     partitions: HashMap<(LogId, Id), Seen>,
     /// The time at which an offset of each member last changed, by group and member.
     advances: HashMap<(Id, Id), i64>,
+    /// By partition and group, where there are unread records.
+    attempts: HashMap<(LogId, Id), Attempts>,
+}
+
+/// The members that have begun at the present offset of a group.
+#[derive(Debug, Clone, Copy)]
+struct Attempts {
+    offset: u64,
+    /// The generation and the last member. A member can end between two measurements, but leaves
+    /// its generation. Kafka's consumers leave none.
+    owner: (u64, Option<Id>),
+    count: u32,
 }
 
 /// The state of a group in a partition that is assigned to a member.
@@ -60,6 +75,33 @@ impl Progress {
             self.advances.entry((group, seen.member)).or_insert(*time_ms);
         }
         self.partitions.insert((log, group), seen);
+    }
+
+    /// Notes the owner of a partition with unread records at `offset`.
+    fn note_owner(
+        &mut self,
+        former: &Self,
+        key: (LogId, Id),
+        offset: u64,
+        owner: (u64, Option<Id>),
+    ) {
+        let mut attempts = Attempts { offset, owner, count: 0 };
+        if let Some(former) = former.attempts.get(&key).filter(|it| it.offset == offset) {
+            attempts.owner.1 = owner.1.or(former.owner.1);
+            attempts.count = former.count + u32::from(attempts.owner != former.owner);
+        }
+        self.attempts.insert(key, attempts);
+    }
+
+    fn crash_loops(&self) -> Vec<CrashLoop> {
+        let found = self.attempts.iter().filter(|(_, it)| it.count >= CRASH_LOOP_STARTS_MIN);
+        let crash_loop = |(&(log, group), attempts): (&(LogId, Id), &Attempts)| CrashLoop {
+            group_id: Some(group),
+            log_id: Some(log.into()),
+            offset: attempts.offset,
+            starts: attempts.count,
+        };
+        found.map(crash_loop).collect()
     }
 
     /// Returns the partitions whose members have advanced nowhere for a while. A member that works
@@ -100,7 +142,9 @@ pub async fn measure(context: &Context, progress: &mut Progress) -> GetMeasureme
         member_id: Some(member),
         time_ms,
     });
-    GetMeasurementsResponse { groups, stalls, advances: advances.collect(), ..Default::default() }
+    let advances = advances.collect();
+    let crash_loops = progress.crash_loops();
+    GetMeasurementsResponse { groups, stalls, advances, crash_loops, ..Default::default() }
 }
 
 /// Returns the lags, the largest first, and updates `progress`.
@@ -153,7 +197,12 @@ async fn measure_lags(context: &Context, progress: &mut Progress) -> Vec<GroupLa
             if group.mode().is_queue() && is_overdue(context, topic, &handle, offset).await {
                 lag.queue.get_or_insert_default().overdue_partitions += 1;
             }
-            if let Some(assigned) = group.assignment(topic.id, partition) {
+            let assigned = group.assignment(topic.id, partition);
+            if records > 0 && is_known && !group.mode().is_queue() && group.mode() != Mode::Link {
+                let owner = (position.generation, assigned.map(|assigned| assigned.member));
+                progress.note_owner(&former, (log, group.id), first, owner);
+            }
+            if let Some(assigned) = assigned {
                 let now_ms = now_ms();
                 let waiting_since_ms = (records > 0 && is_known).then_some(now_ms);
                 let seen =

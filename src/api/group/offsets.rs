@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::Id;
-use quipu_engine::group::{Group, Mode, RaisedGeneration, StartOffset};
+use quipu_engine::group::{Group, Mode, RaisedGeneration};
 use quipu_engine::partition::{Command, METADATA_BYTES_MAX, OffsetCommit, ResetOffsets};
 use quipu_protocol::proto::internal::GroupOffset;
 use quipu_protocol::proto::v1 as api;
@@ -19,9 +19,11 @@ use uuid::Uuid;
 use super::run_valid;
 use crate::commands::{execute, execute_in_generation, fence, raise_generations};
 use crate::context::lookup::{PartitionRef, find_described_group, find_group};
+use crate::convert::{Clock, OffsetSpec};
 use crate::page::{Page, page_size, parse_partition_token, partition_token};
 use crate::peer::RequestContext;
 use crate::progress::lag;
+use crate::progress::partitions::GroupStart;
 use crate::progress::partitions::{self, GroupPartition};
 use crate::queue::declared::check_not_exclusive;
 use crate::queue::open::keeps_any;
@@ -432,7 +434,7 @@ pub(super) async fn reset_as(
     is_owner: bool,
     call: RequestContext,
 ) -> Result<api::ResetOffsetsResponse, Error> {
-    let to = partitions::parse_start_offset(request.target.clone(), "to")?;
+    let to = GroupStart::parse(request.target.clone(), "to")?;
     let latest = Some(api::offset_spec::Spec::Boundary(api::LogBoundary::Latest.into()));
     if request.keep_dead_letters
         && request.target.as_ref().is_some_and(|target| target.spec != latest)
@@ -453,7 +455,7 @@ pub(super) async fn reset_as(
     let (partitions, next_page_token) = page_of(partitions, &request.page_token, RESETS_MAX)?;
     let starts = partitions::starts(&group, &partitions);
     let before = lag::inspect(context, group.id, starts, call).await;
-    let after = if group.mode().is_queue() && matches!(to, StartOffset::Latest(_)) {
+    let after = if group.mode().is_queue() && to == GroupStart::LATEST {
         // A purge up to the high watermark would leave the records behind an open transaction.
         partitions::acknowledged_ends(context, &partitions, call).await
     } else {
@@ -506,15 +508,16 @@ type Change = (GroupOffset, u64);
 async fn check_replayable(
     context: &Context,
     group: &Group,
-    to: &StartOffset,
+    to: &GroupStart,
     partitions: &[GroupPartition],
     changes: &[Result<Change, Error>],
     call: RequestContext,
 ) -> Result<(), Error> {
     let since_ms = match to {
-        StartOffset::Earliest(_) => i64::MIN,
-        StartOffset::TimeMs(time_ms) => *time_ms,
-        StartOffset::Latest(_) | StartOffset::Offset(_) | StartOffset::Group(_) => return Ok(()),
+        // The queue knows only the append times of its records.
+        GroupStart::At(OffsetSpec::Earliest | OffsetSpec::Time(_, Clock::Event)) => i64::MIN,
+        GroupStart::At(OffsetSpec::Time(time_ms, _)) => *time_ms,
+        GroupStart::At(_) | GroupStart::Group(_) => return Ok(()),
     };
     for (GroupPartition { topic, target }, change) in partitions.iter().zip(changes) {
         let Ok((before, after)) = change else { continue };

@@ -10,7 +10,7 @@
 use quipu_engine::cluster::command::{CommandKind, Topic};
 use quipu_engine::cluster::{Rejection, State};
 use quipu_engine::group::subscription::is_pattern;
-use quipu_engine::group::{Group, LogEnds, Mode, SetSubscription, StartOffset, Subscription};
+use quipu_engine::group::{Group, LogEnds, Mode, SetSubscription, Subscription};
 use quipu_engine::partition::{Command, ResetOffsets};
 use quipu_protocol::advice;
 use quipu_protocol::proto::v1 as api;
@@ -24,6 +24,7 @@ use crate::context::lookup::find_group;
 use crate::convert::{self, OffsetSpec};
 use crate::peer::RequestContext;
 use crate::progress::lag;
+use crate::progress::partitions::GroupStart;
 use crate::progress::partitions::{self, GroupPartition};
 use crate::queue::declared::check_not_exclusive;
 use crate::read::offsets::look_up;
@@ -90,8 +91,8 @@ async fn try_subscribe<F: Future<Output = Result<(), Error>>>(
     }
     // The queue may have passed records since it has unsubscribed, and a reset would repeat or drop
     // its open records.
-    let start = partitions::parse_start_offset(request.start.clone(), "start");
-    if is_ending && !matches!(start, Ok(StartOffset::Latest(_))) {
+    let start = GroupStart::parse(request.start.clone(), "start");
+    if is_ending && !matches!(start, Ok(GroupStart::LATEST)) {
         return Err(Error::Precondition(format!(
             "the queue has unsubscribed from {topic}, and is still finishing its records; to \
              subscribe again now, start at `latest` (--from latest)"
@@ -168,7 +169,7 @@ async fn try_add_topic(
     let start = join.start.clone().unwrap_or_else(|| OffsetSpec::Earliest.into());
     // This refuses the offsets of another group, which need a further permission.
     convert::parse_offset_spec("start", Some(start.clone()))?;
-    let start = partitions::parse_start_offset(Some(start), "start")?;
+    let start = GroupStart::parse(Some(start), "start")?;
     add_to_group(context, &state, &group, Subscription::to(topic), &start, call).await
 }
 
@@ -178,7 +179,7 @@ async fn add_to_group(
     state: &State,
     group: &Group,
     subscription: Subscription,
-    start: &StartOffset,
+    start: &GroupStart,
     call: RequestContext,
 ) -> Result<(), Error> {
     let mut extended = Group { topics: vec![subscription.topic.clone()], ..group.clone() };
@@ -201,7 +202,7 @@ async fn set_start(
     context: &Context,
     queue: &Group,
     partitions: &[GroupPartition],
-    start: &StartOffset,
+    start: &GroupStart,
     call: RequestContext,
 ) -> Result<(), Error> {
     let resets = resets(context, queue, partitions, start, call).await?;
@@ -251,7 +252,7 @@ async fn try_unsubscribe(
     let partitions = only_through(&state, &group, &request.topic);
     if request.force || partitions.is_empty() {
         // The resets only free the memory of open records, so the call succeeds without them.
-        let resets = resets(context, &group, &partitions, &StartOffset::Latest(true), call)
+        let resets = resets(context, &group, &partitions, &GroupStart::LATEST, call)
             .await
             .unwrap_or_default();
         // `true` removes the topic. The resets drop open records, so they run only after that has
@@ -352,7 +353,7 @@ async fn resets(
     context: &Context,
     queue: &Group,
     partitions: &[GroupPartition],
-    to: &StartOffset,
+    to: &GroupStart,
     call: RequestContext,
 ) -> Result<Vec<(LogId, Command)>, Error> {
     let before = lag::inspect(context, queue.id, partitions::starts(queue, partitions), call).await;

@@ -14,6 +14,7 @@
 //! | converted records that are not read yet | the other half | `read_buffer` |
 //! | records that were loaded from the bucket | a further quarter | `api/bucket` |
 //! | one object for the bucket | at most a further eighth | `bucket/upload.rs` |
+//! | the index of keys | [`Limits::key_index_bytes`] | `context/key_index.rs` |
 //! | threads that wait for a disk | [`Limits::cold_reads_max`] | `compute` |
 //! | threads for large batches, and again for filters | [`Limits::batch_checks_max`] | `compute` |
 //! | requests to webhooks | [`Limits::webhook_requests_max`] | `webhook` |
@@ -91,6 +92,8 @@ pub struct Limits {
     /// have not read yet: see [`read_buffer`]. The other one is for the rest: see
     /// [`quipu_protocol::proto::stream::ClientMemory`]. Queues read ahead with a 32nd on top.
     pub client_memory_bytes: usize,
+    /// Memory for the index that reads by key build.
+    pub key_index_bytes: usize,
     /// Maximum number of concurrent reads that may wait for a disk.
     pub cold_reads_max: usize,
     /// Maximum number of concurrent checks of large compressed batches.
@@ -137,6 +140,7 @@ impl Default for Limits {
             peer_streams_max: 4_096,
             requests_in_flight_max: 20_000,
             client_memory_bytes: 1 << 30,
+            key_index_bytes: 256 << 20,
             cold_reads_max: 16,
             batch_checks_max: 2,
             produce_requests_max: 4_096,

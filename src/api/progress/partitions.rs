@@ -20,6 +20,7 @@ use crate::context::lookup::PartitionRef;
 use crate::convert::{self, OffsetSpec};
 use crate::limits::NAMED_PARTITIONS_MAX;
 use crate::peer::RequestContext;
+use crate::read::clocks;
 use crate::read::offsets::{look_up, wait_for_transactions};
 use crate::{Context, Error};
 
@@ -116,56 +117,90 @@ pub(crate) fn check_reads(group: &Group, topic: &Topic) -> Result<(), Error> {
     Err(Error::field("topics", expected))
 }
 
-/// Converts a position of the API.
-///
-/// # Errors
-/// The position is missing or invalid.
-pub(crate) fn parse_start_offset(
-    given: Option<api::OffsetSpec>,
-    field: &'static str,
-) -> Result<StartOffset, Error> {
-    use api::offset_spec::Spec;
-    if let Some(api::OffsetSpec { spec: Some(Spec::Group(group)), .. }) = given {
-        return Ok(StartOffset::Group(group));
+/// The place at which a group begins, or continues after a reset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GroupStart {
+    At(OffsetSpec),
+    /// The committed offsets of the group with this name.
+    Group(String),
+}
+
+impl GroupStart {
+    pub(crate) const EARLIEST: Self = Self::At(OffsetSpec::Earliest);
+    pub(crate) const LATEST: Self = Self::At(OffsetSpec::Readable);
+
+    /// Converts a position of the API.
+    ///
+    /// # Errors
+    /// The position is missing or invalid.
+    pub(crate) fn parse(
+        given: Option<api::OffsetSpec>,
+        field: &'static str,
+    ) -> Result<Self, Error> {
+        use api::offset_spec::Spec;
+        if let Some(api::OffsetSpec { spec: Some(Spec::Group(group)), .. }) = given {
+            return Ok(Self::Group(group));
+        }
+        match convert::parse_offset_spec(field, given)? {
+            OffsetSpec::EndTime(..) => Err(Error::field(field, "a start, not an end")),
+            spec => Ok(Self::At(spec)),
+        }
     }
-    let spec = convert::parse_offset_spec(field, given)?;
-    Ok(match spec {
-        OffsetSpec::Earliest => StartOffset::Earliest(true),
-        OffsetSpec::Readable | OffsetSpec::Acknowledged => StartOffset::Latest(true),
-        OffsetSpec::Offset(offset) => StartOffset::Offset(offset),
-        OffsetSpec::Time(time_ms) => StartOffset::TimeMs(time_ms),
-        OffsetSpec::EndTime(_) => return Err(Error::field(field, "a start, not `end_time_ms`")),
-    })
+
+    /// Returns the form that a group keeps for display. Its offsets are stored beside it.
+    pub(crate) fn stored(&self) -> StartOffset {
+        match *self {
+            Self::At(OffsetSpec::Earliest) => StartOffset::Earliest(true),
+            Self::At(OffsetSpec::Readable | OffsetSpec::Acknowledged) => StartOffset::Latest(true),
+            Self::At(OffsetSpec::Offset(offset)) => StartOffset::Offset(offset),
+            Self::At(OffsetSpec::Time(ms, _) | OffsetSpec::EndTime(ms, _)) => {
+                StartOffset::TimeMs(ms)
+            }
+            Self::Group(ref name) => StartOffset::Group(name.clone()),
+        }
+    }
 }
 
 /// Returns the offset of a position in each partition, or the error, in the order of the
 /// partitions.
 ///
 /// # Errors
-/// The position is that of a group that does not exist, or of a queue with unfinished records.
+/// The position is that of a group that does not exist, or of a queue with unfinished records. Or
+/// it is a time that may mean another clock.
 pub async fn offsets(
     context: &Context,
-    start: &StartOffset,
+    start: &GroupStart,
     partitions: &[GroupPartition],
     call: RequestContext,
 ) -> Result<Vec<Result<u64, Error>>, Error> {
     let spec = match start {
-        StartOffset::Earliest(_) => OffsetSpec::Earliest,
-        StartOffset::Latest(_) => OffsetSpec::Readable,
-        StartOffset::Offset(offset) => OffsetSpec::Offset(*offset),
-        StartOffset::TimeMs(time_ms) => OffsetSpec::Time(*time_ms),
-        StartOffset::Group(name) => return positions(context, name, partitions, call).await,
+        GroupStart::At(spec) => *spec,
+        GroupStart::Group(name) => return positions(context, name, partitions, call).await,
     };
     // Each partition has its own call, so that an error affects no other partition.
     let one = |found: &GroupPartition| {
         let topic = found.topic.clone();
         let target = found.target;
         async move {
-            let found = look_up(context, &topic, vec![(spec, target)], call).await?;
-            Ok(found.first().ok_or(Error::Unexpected("a look-up found nothing"))?.offset)
+            let mut found = look_up(context, &topic, vec![(spec, target)], call).await?;
+            found.pop().ok_or(Error::Unexpected("a look-up found nothing"))
         }
     };
-    Ok(super::buffered(partitions.iter().map(one)).await)
+    let found: Vec<Result<_, Error>> = super::buffered(partitions.iter().map(one)).await;
+    if spec.lacks_clock() {
+        let mut by_topic: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for (partition, at) in partitions.iter().zip(&found) {
+            let at = at.as_ref().ok().map(|at| (partition.target, at.clone()));
+            by_topic.entry(&partition.topic).or_default().extend(at);
+        }
+        for (topic, found) in by_topic {
+            // A warning would come too late for a group, whose members act on its offsets.
+            if let Some(warning) = clocks::compare(context, topic, found, call).await {
+                return Err(Error::Precondition(format!("nothing was changed, because {warning}")));
+            }
+        }
+    }
+    Ok(found.into_iter().map(|at| at.map(|at| at.offset)).collect())
 }
 
 /// Returns the offset after the acknowledged records of each partition, as soon as no transaction
@@ -228,7 +263,7 @@ pub(crate) fn starts(group: &Group, partitions: &[GroupPartition]) -> Vec<(LogId
 pub(crate) async fn start_offsets(
     context: &Context,
     partitions: &[GroupPartition],
-    start: &StartOffset,
+    start: &GroupStart,
     call: RequestContext,
 ) -> Result<Vec<TopicStartOffsets>, Error> {
     let offsets = offsets(context, start, partitions, call).await?;

@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use quipu_engine::group::Group;
 use quipu_engine::partition::{
     Command, Content, DeliveryId, Handle, SETTLED_MAX, SettleRecords, Settlement,
@@ -100,6 +101,17 @@ pub async fn read_from(
         }
     }
     Ok(Read { contents, end: response.next_offset.min(offsets.end) })
+}
+
+/// Returns a record for storing it again, with the time that it has now.
+///
+/// # Errors
+/// The record is invalid.
+pub fn copy_of(content: Content) -> Result<api::LogRecord, Error> {
+    let record = api::LogRecord::decode(content.record);
+    let mut record = record.map_err(|_| Error::Unexpected("a stored record is invalid"))?;
+    record.event_time_ms.get_or_insert(content.append_time_ms);
+    Ok(record)
 }
 
 /// Reads the records at scattered offsets in ascending order, and each of their batches once.

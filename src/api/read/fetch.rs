@@ -11,12 +11,14 @@
 //!   because readers react by giving up or restarting elsewhere.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use quipu_engine::partition::{FetchError, Fetched, Handle};
 use quipu_engine::storage::{self, Access};
 use quipu_protocol::batch::received_bytes;
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{Codec, ErrorReason, FetchRequest, FetchResponse, StoredBatch};
 use quipu_protocol::skips;
@@ -24,6 +26,7 @@ use quipu_protocol::types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
+use super::by_key::KeyRead;
 use super::fit::{fit, to_received, to_records};
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
@@ -76,8 +79,9 @@ pub async fn serve(
     }
     let offsets = request.offset..request.end_offset.unwrap_or(u64::MAX);
     let bytes_max = bytes_max(request.max_bytes) as usize;
+    let filter = request.key.as_ref().map(|key| Arc::new(Filter::of_key(key)));
     let response = fetch_patiently(context, request, call.for_node(), client).await?;
-    to_records(context, response, offsets, bytes_max, call, client).await
+    to_records(context, response, (offsets, filter), bytes_max, call, client).await
 }
 
 /// Like [`fetch`], but waits for records from the bucket as long as the deadline allows.
@@ -124,7 +128,7 @@ pub async fn fetch(
         bytes_max: bytes_max(request.max_bytes) as usize,
         wait_until: wait_until(wait_of(&request), call),
     };
-    let error = match fetch_local(context, &params, request.leader_only).await {
+    let error = match fetch_local(context, &params, &request).await {
         Ok(response) => {
             return fit(context, response, params.offset, encoded_bytes, call, client).await;
         }
@@ -240,11 +244,11 @@ async fn fetch_remote(
 async fn fetch_local(
     context: &Context,
     params: &ReadParams,
-    from_leader: bool,
+    request: &FetchRequest,
 ) -> Result<FetchResponse, Error> {
     let log = params.target.log;
     loop {
-        let handle = match (context.route(log, None), from_leader) {
+        let handle = match (context.route(log, None), request.leader_only) {
             (Route::Local(handle), _) => handle,
             (_, true) => return Err(context.not_leader(log)),
             (_, false) => context.node().replica(log).ok_or_else(|| context.not_leader(log))?,
@@ -258,14 +262,25 @@ async fn fetch_local(
             return Err(Error::NoLeader);
         }
         let bucket_wait = params.wait_until.saturating_duration_since(Instant::now()).max(PAUSE);
-        let fetched =
-            read(context, &handle, params.offset..params.end_offset, params.bytes_max, bucket_wait)
-                .await?;
+        let ReadParams { offset, end_offset, bytes_max, .. } = *params;
+        let (fetched, scanned_bytes) = match &request.key {
+            Some(key) => {
+                let needs_only_last = request.needs_only_last;
+                let handle = &handle;
+                let by_key =
+                    KeyRead { context, handle, key, needs_only_last, bytes_max, bucket_wait };
+                Box::pin(by_key.read(offset..end_offset)).await?
+            }
+            None => (read(context, &handle, offset..end_offset, bytes_max, bucket_wait).await?, 0),
+        };
         let is_late = Instant::now() >= params.wait_until;
         // Without batches, the client continues after records that are not shown.
         let has_more = fetched.next_offset > params.offset;
         if has_more || is_late || context.is_draining() {
-            return Ok(respond(context, params, &handle, &fetched));
+            return Ok(FetchResponse {
+                scanned_bytes,
+                ..respond(context, params, &handle, &fetched)
+            });
         }
         tokio::select! {
             _ = timeout_at(params.wait_until, wait_for_more(&handle, params.offset)) => {}
@@ -422,6 +437,7 @@ fn respond(
         log_start_offset: fetched.log_start,
         is_skip: fetched.is_skip,
         compacted_end: handle.reader().compacted_end(),
+        scanned_bytes: 0,
     }
 }
 

@@ -2,8 +2,10 @@
 //! The default limit of the gRPC libraries is 4 MiB, and a batch can be larger.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use quipu_protocol::batch::{as_received, is_compressed_by_node, plain_bytes};
+use quipu_protocol::filter::Filter;
 use quipu_protocol::proto::v1::{FetchResponse, StoredBatch};
 use tokio::time::timeout_at;
 
@@ -15,14 +17,15 @@ use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
 use crate::{Context, Error};
 
-/// Replaces the batches of a response by their records at `offsets`, up to about `bytes_max` bytes.
+/// Replaces the batches of a response by their records at `offsets` that pass `filter`, up to about
+/// `bytes_max` bytes.
 ///
 /// # Errors
 /// [`Error::MessageTooLarge`]; [`Error::Overloaded`].
 pub(super) async fn to_records(
     context: &Context,
     mut response: FetchResponse,
-    offsets: Range<u64>,
+    (offsets, filter): (Range<u64>, Option<Arc<Filter>>),
     bytes_max: usize,
     call: RequestContext,
     client: &Disconnect,
@@ -32,7 +35,7 @@ pub(super) async fn to_records(
     response.next_offset = response.next_offset.min(offsets.end).max(offsets.start);
     'batches: for stored in std::mem::take(&mut response.batches) {
         let mut plain = vec![stored.clone()];
-        if is_to_convert(&stored, &offsets, form) {
+        if filter.is_some() || is_to_convert(&stored, &offsets, form) {
             let bytes = plain_bytes(stored.payload());
             // A call that has records does not wait for more memory, because other calls wait for
             // the memory that it has.
@@ -45,7 +48,8 @@ pub(super) async fn to_records(
                 response.next_offset = stored.base_offset;
                 break;
             };
-            plain = to_plain(context, stored, offsets.clone(), (None, None)).await?.concat();
+            plain =
+                to_plain(context, stored, offsets.clone(), (filter.clone(), None)).await?.concat();
             for batch in &mut plain {
                 reserved.split(batch.batch.len()).hold([&mut batch.batch], client);
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
-use quipu_engine::storage::{self, Access};
+use quipu_engine::storage::{self, Access, LEAD_MS_MIN};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::v1::{
     ErrorReason, FetchRequest, ListOffsetsRequest, ListOffsetsResponse, PartitionOffset,
@@ -18,10 +18,11 @@ use quipu_protocol::skips;
 use quipu_protocol::types::{NodeId, now_ms};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::fetch;
+use super::time_search::Search;
+use super::{clocks, fetch};
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
-use crate::convert::{self, OffsetSpec};
+use crate::convert::{self, Clock, OffsetSpec};
 use crate::leaders::{Kind, send_to_leader};
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
@@ -54,8 +55,13 @@ pub async fn list_offsets(
         let target = context.target(topic, &request.topic_id, partition).await?;
         targets.push((spec, target));
     }
-    let offsets = look_up(context, topic, targets, call).await?;
-    Ok(ListOffsetsResponse { topic_id: found.id().to_string(), offsets })
+    let offsets = look_up(context, topic, targets.clone(), call).await?;
+    let mut warning = String::new();
+    if spec.lacks_clock() && call.may_forward {
+        let found = zip(targets, offsets.clone()).map(|((_, target), at)| (target, at)).collect();
+        warning = clocks::compare(context, topic, found, call).await.unwrap_or_default();
+    }
+    Ok(ListOffsetsResponse { topic_id: found.id().to_string(), offsets, warning })
 }
 
 /// Looks up one position per partition. Returns the results in the order of the partitions.
@@ -158,8 +164,64 @@ async fn earliest_from_any_replica(
     }
 }
 
-/// Looks up one position at the leader of a partition, and tries again until the call's deadline.
+/// Looks up one position. Leaders find all but event times, for which this node reads records.
 async fn look_up_one(
+    context: &Context,
+    topic: &str,
+    target: PartitionRef,
+    spec: OffsetSpec,
+    call: RequestContext,
+) -> Result<PartitionOffset, Error> {
+    let found = match spec {
+        OffsetSpec::Time(ms, Clock::Event) => {
+            before_event(context, topic, target, ms, call).await?
+        }
+        OffsetSpec::EndTime(_, Clock::Event) => {
+            // The records behind an open transaction can be early, too.
+            let deadline = Instant::now() + call.time_left() / 2;
+            Box::pin(wait_for_transactions(context, topic, vec![target], deadline, call)).await?;
+            ask_leader(context, topic, target, OffsetSpec::Earliest, call).await?
+        }
+        spec => return ask_leader(context, topic, target, spec, call).await,
+    };
+    let offsets = found.offset.max(found.log_start_offset)..found.high_watermark;
+    let connection = &Disconnect::new();
+    let leader_epoch = found.leader_epoch;
+    let call = call.for_node();
+    let search = Search { context, connection, topic, target, leader_epoch, offsets, call };
+    let offset = match spec {
+        OffsetSpec::Time(time_ms, _) => {
+            let first = Box::pin(search.first_from(time_ms)).await?;
+            first.map_or(search.offsets.end.max(search.offsets.start), |(offset, _)| offset)
+        }
+        OffsetSpec::EndTime(time_ms, _) => Box::pin(search.end_of_earlier(time_ms)).await?,
+        _ => unreachable!("the leader has answered for all but times"),
+    };
+    Ok(PartitionOffset { offset, ..found })
+}
+
+/// Returns an offset before which all records have an event time before `time_ms`. The log has an
+/// index only for append times, but knows how far event times are ahead of them.
+pub(crate) async fn before_event(
+    context: &Context,
+    topic: &str,
+    target: PartitionRef,
+    time_ms: i64,
+    call: RequestContext,
+) -> Result<PartitionOffset, Error> {
+    let ask = |lead_ms| {
+        let spec = OffsetSpec::Time(time_ms.saturating_sub_unsigned(lead_ms).max(0), Clock::Append);
+        ask_leader(context, topic, target, spec, call)
+    };
+    let found = ask(LEAD_MS_MIN).await?;
+    if found.event_time_lead_ms > LEAD_MS_MIN {
+        return ask(found.event_time_lead_ms).await;
+    }
+    Ok(found)
+}
+
+/// Looks up one position at the leader of a partition, and tries again until the call's deadline.
+async fn ask_leader(
     context: &Context,
     topic: &str,
     target: PartitionRef,
@@ -239,8 +301,8 @@ async fn look_up_local(
             return Err(FetchError::OutOfRange { requested, log_start, high_watermark }.into());
         }
         OffsetSpec::Offset(offset) => offset,
-        OffsetSpec::Time(time_ms) | OffsetSpec::EndTime(time_ms) => {
-            let is_end = matches!(spec, OffsetSpec::EndTime(_));
+        OffsetSpec::Time(time_ms, _) | OffsetSpec::EndTime(time_ms, _) => {
+            let is_end = matches!(spec, OffsetSpec::EndTime(..));
             let mut found = offset_for_time(context, handle, time_ms).await?;
             let local_start = handle.committed().local_start();
             // If the first record on the disk is late enough, the bucket may have an earlier match.
@@ -258,7 +320,7 @@ async fn look_up_local(
             found.map_or(acknowledged_end, |offset| offset.min(acknowledged_end))
         }
     };
-    let is_by_time = matches!(spec, OffsetSpec::Time(_));
+    let is_by_time = matches!(spec, OffsetSpec::Time(..));
     let is_compacted = target.needs_keys;
     Ok(PartitionOffset {
         event_time_lead_ms: if is_by_time { handle.lead_ms().await? } else { 0 },

@@ -4,18 +4,19 @@
 //! time. But MirrorMaker copies records with their old timestamps, and then only reading finds the
 //! first record with a certain timestamp.
 //!
-//! A node remembers the latest timestamp of each range of offsets that it has read, and skips these
-//! ranges in later searches. If a search takes too long, the client gets an error and asks again,
-//! and the next search continues.
+//! A node remembers the limits of the timestamps in each range of offsets that it has read, and
+//! skips these ranges in later searches. If a search takes too long, the client gets an error and
+//! asks again, and the next search continues.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use quipu_protocol::batch::{Scratch, plain_bytes, verify_stored};
+use quipu_protocol::batch::{Scratch, plain_bytes};
 use quipu_protocol::proto::v1::{FetchRequest, FetchResponse};
 use tokio::time::Instant;
 
 use super::fetch::fetch_patiently;
+use super::records::records_at;
 use crate::context::time_index::LogKey;
 use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
@@ -46,6 +47,9 @@ enum Scanned {
     Earlier(Option<i64>),
 }
 
+/// The offsets and timestamps of the records of one read, and the offset after them.
+type Read = (Vec<(u64, i64)>, u64);
+
 impl Search<'_> {
     /// Returns the offset and the timestamp of the first record whose timestamp is at least
     /// `time_ms`.
@@ -75,6 +79,32 @@ impl Search<'_> {
         }
     }
 
+    /// Returns the offset after the last record whose timestamp is before `time_ms`.
+    ///
+    /// # Errors
+    /// Those of [`Self::first_from`].
+    pub(super) async fn end_of_earlier(&self, time_ms: i64) -> Result<u64, Error> {
+        let mut end = self.offsets.start;
+        let mut offset = self.offsets.start;
+        while offset < self.offsets.end {
+            let known = self.context.time_index().range_at(self.key(), offset);
+            offset = match known {
+                Some(range) if range.earliest_ms >= time_ms => range.end,
+                Some(range) if range.latest_ms < time_ms => {
+                    end = range.end;
+                    range.end
+                }
+                _ => {
+                    let (records, next) = self.read(offset, known.is_none()).await?;
+                    let last = records.iter().rfind(|(_, found_ms)| *found_ms < time_ms);
+                    end = last.map_or(end, |(offset, _)| offset + 1);
+                    next
+                }
+            };
+        }
+        Ok(end.min(self.offsets.end))
+    }
+
     fn key(&self) -> LogKey {
         (self.target.log, self.leader_epoch)
     }
@@ -86,11 +116,10 @@ impl Search<'_> {
     /// `Error::Overloaded` shortly before the deadline, so that the client gets a response in time.
     /// Also those of a fetch.
     async fn scan(&self, time_ms: i64) -> Result<Scanned, Error> {
-        let index = self.context.time_index();
         let mut latest = None;
         let mut offset = self.offsets.start;
         while offset < self.offsets.end {
-            let known = index.range_at(self.key(), offset);
+            let known = self.context.time_index().range_at(self.key(), offset);
             if let Some(range) = known
                 && range.latest_ms < time_ms
             {
@@ -99,23 +128,21 @@ impl Search<'_> {
                 offset = range.end;
                 continue;
             }
-            if Instant::now() + RESPONSE_TIME >= self.call.deadline {
-                return Err(Error::Overloaded);
+            let (records, end) = self.read(offset, known.is_none()).await?;
+            if let Some((offset, found_ms)) = records.iter().find(|(_, it)| *it >= time_ms) {
+                return Ok(Scanned::Found(*offset, *found_ms));
             }
-            let (scanned, end) = self.read(offset, time_ms).await?;
-            let Scanned::Earlier(latest_of_read) = scanned else { return Ok(scanned) };
-            if known.is_none() {
-                // `i64::MIN` marks a range without records, which every search can skip.
-                index.add(self.key(), offset..end, latest_of_read.unwrap_or(i64::MIN));
-            }
-            latest = latest.max(latest_of_read);
+            latest = latest.max(records.iter().map(|(_, found_ms)| *found_ms).max());
             offset = end;
         }
         Ok(Scanned::Earlier(latest.filter(|latest_ms| *latest_ms > i64::MIN)))
     }
 
-    /// Reads some records from `offset` on. Also returns the offset after them.
-    async fn read(&self, offset: u64, time_ms: i64) -> Result<(Scanned, u64), Error> {
+    /// Reads some records from `offset` on. If that offset `is_new` to the index, adds them there.
+    async fn read(&self, offset: u64, is_new: bool) -> Result<Read, Error> {
+        if Instant::now() + RESPONSE_TIME >= self.call.deadline {
+            return Err(Error::Overloaded);
+        }
         let context = self.context;
         let request = FetchRequest {
             topic: self.topic.to_owned(),
@@ -135,7 +162,7 @@ impl Search<'_> {
                     && log_start > offset
                 {
                     // Retention has overtaken the search, which continues at the log start.
-                    return Ok((Scanned::Earlier(None), log_start));
+                    return Ok((Vec::new(), log_start));
                 }
                 return Err(error);
             }
@@ -146,24 +173,21 @@ impl Search<'_> {
         }
         let bytes = batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
         let scan = move |scratch: &mut Scratch| {
-            let mut latest = None;
+            let mut records = Vec::new();
             for stored in &batches {
-                let verified = verify_stored(stored.payload(), None, stored.record_count, scratch)
-                    .map_err(|_| Error::Unexpected("a stored batch is invalid"))?;
-                for record in verified.records().skip_to(offset.saturating_sub(stored.base_offset))
-                {
-                    let found_ms = record.event_time_ms.unwrap_or(stored.append_time_ms);
-                    if found_ms >= time_ms {
-                        return Ok(Scanned::Found(
-                            stored.base_offset + u64::from(record.offset_delta),
-                            found_ms,
-                        ));
-                    }
-                    latest = latest.max(Some(found_ms));
+                for (at, record) in records_at(stored, offset..next_offset, scratch)? {
+                    records.push((at, record.event_time_ms.unwrap_or(stored.append_time_ms)));
                 }
             }
-            Ok(Scanned::Earlier(latest))
+            Ok(records)
         };
-        Ok((context.compute(bytes, scan).await?, next_offset))
+        let records = context.compute(bytes, scan).await?;
+        if is_new {
+            let times = || records.iter().map(|(_, time_ms)| *time_ms);
+            // With these limits, every search skips a range without records.
+            let limits = (times().min().unwrap_or(i64::MAX), times().max().unwrap_or(i64::MIN));
+            context.time_index().add(self.key(), offset..next_offset, limits);
+        }
+        Ok((records, next_offset))
     }
 }

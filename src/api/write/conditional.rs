@@ -2,26 +2,22 @@
 //!
 //! The node of the client selects the partition and applies the quota. The leader checks the
 //! [`Condition`]: normally in the step that appends, and after a long scan on another thread if
-//! the position is far back. For `if_absent`, the node of the client first reads the partition, as
-//! the client itself could, and so obtains the position for the leader to check.
-
-use std::time::Duration;
+//! the position is far back. For `if_absent`, the node of the client first finds the key's last record,
+//! as the client itself could, and so obtains the position for the leader to check.
 
 use bytes::Bytes;
 use quipu_engine::partition::{Condition, Conflict, Handle, Rejection, RequestError};
 use quipu_engine::storage::Access;
-use quipu_protocol::batch::{self, Limits, Scratch, key, plain_bytes};
+use quipu_protocol::batch::{self, Limits, key, plain_bytes};
 use quipu_protocol::proto::v1::{
-    Acks, ErrorReason, FetchRequest, Position, ProduceRequest, ProduceResponse, RecordPosition,
+    Acks, ErrorReason, Position, ProduceRequest, ProduceResponse, RecordPosition,
 };
-use tokio::time::{Instant, sleep};
 
 use super::produce::{ValidatedRequest, produce_to_partition};
 use crate::limits::quota::Throttle;
-use crate::limits::read_buffer::Disconnect;
 use crate::peer::RequestContext;
-use crate::read::records::records_at;
-use crate::read::{fetch, position};
+use crate::read::latest::LastRecord;
+use crate::read::position;
 use crate::{Context, Error, Freshness};
 
 /// The bytes that the shard examines in successive attempts. Later attempts get more, because the
@@ -31,9 +27,6 @@ const SHARD_BUDGETS: [usize; 4] = [256 << 10, 1 << 20, 4 << 20, 16 << 20];
 const SCAN_BYTES_MAX: usize = 64 << 20;
 /// The key in the metadata of an error for [`ProduceResponse::scanned_bytes`].
 const SCANNED_BYTES: &str = "scanned_bytes";
-
-/// The pause while a search waits for records from the bucket.
-const BUCKET_POLL: Duration = Duration::from_millis(20);
 
 /// Returns true if a request is a conditional append.
 pub fn has_condition(request: &ProduceRequest) -> bool {
@@ -132,7 +125,7 @@ fn no_key() -> Error {
     Error::field("batch", "records with a key, because `if_absent` is set")
 }
 
-/// Reads a whole partition, and returns the offset from which a key must be unchanged to be absent.
+/// Returns the offset from which a key must be unchanged to be absent.
 ///
 /// If the key exists, that is the offset of its last record. The leader then rejects the append,
 /// unless it recognizes a retry of the very request that has stored the key.
@@ -144,55 +137,13 @@ async fn search(
     key: &Bytes,
     call: RequestContext,
 ) -> Result<u64, Error> {
-    let give_up_at = Instant::now() + call.time_left() / 2;
-    let mut read = FetchRequest {
-        topic: request.topic.clone(),
-        topic_id: request.topic_id.clone(),
-        partition,
-        // A follower may still show a key that was deleted before the call.
-        leader_only: true,
-        ..FetchRequest::default()
-    };
-    let mut last_record = None;
-    while Instant::now() < give_up_at {
-        let found = match fetch::fetch(context, read.clone(), call, &Disconnect::new()).await {
-            Ok(found) => found,
-            Err(error) => {
-                match error.log_start() {
-                    Some(log_start) if log_start > read.offset => read.offset = log_start,
-                    _ if fetch::waits_for_bucket(&error) => sleep(BUCKET_POLL).await,
-                    _ => return Err(error),
-                }
-                continue;
-            }
-        };
-        let sizes = found.batches.iter().map(|stored| batch::received_bytes(stored.payload()));
-        throttle.count_read(sizes.sum());
-        let bytes = found.batches.iter().map(|stored| plain_bytes(stored.payload())).sum();
-        let offsets = read.offset..found.next_offset;
-        let key = key.clone();
-        let examine = move |scratch: &mut Scratch| {
-            for stored in &found.batches {
-                for (offset, record) in records_at(stored, offsets.clone(), scratch)? {
-                    if record.key == Some(&key) {
-                        // A tombstone deletes the key.
-                        last_record = record.value.is_some().then_some(offset);
-                    }
-                }
-            }
-            Ok(last_record)
-        };
-        last_record = context.compute(bytes, examine).await?;
-        if found.next_offset >= found.high_watermark {
-            return Ok(last_record.unwrap_or(found.next_offset));
-        }
-        read.offset = found.next_offset;
-    }
-    Err(Error::Precondition(format!(
-        "{}/{partition} cannot be searched for the key within the deadline; replay the key, and \
-         pass that position as `unchanged_since`",
-        request.topic
-    )))
+    let target = context.target(&request.topic, &request.topic_id, partition).await?;
+    let search = LastRecord { context, throttle, topic: &request.topic, key, call };
+    Ok(match search.find(target, 0).await? {
+        (Some(last), _) if last.value.is_some() => last.offset,
+        // A tombstone deletes the key.
+        (_, end) => end,
+    })
 }
 
 async fn common_key(context: &Context, batch: Bytes) -> Result<Option<Bytes>, Error> {

@@ -6,7 +6,7 @@ use quipu_client::{Client, ConsumerConfig, Event, OffsetSpec, Record};
 use quipu_protocol::newest::{Newest, Rank, WIDENING, first_offset};
 use quipu_protocol::proto::v1::PartitionOffset;
 
-use super::{Args, Filter, Printer, Reader, announce_held_back};
+use super::{Args, Printer, Reader, announce_held_back};
 use crate::connection::with_topic_hint;
 use crate::output::Output;
 
@@ -25,9 +25,10 @@ pub(super) async fn print(
     let mut unread: Vec<_> =
         ends.into_iter().filter(|end| end.log_start_offset < end.offset).collect();
     let mut newest = Newest::new(count as usize);
-    let mut span = u64::from(count);
+    // The nodes find a key without a scan, wherever its last records are.
+    let mut span = if args.filter.key.is_some() { u64::MAX } else { u64::from(count) };
     while !unread.is_empty() {
-        let found = read(client, topic, &unread, span, &mut newest, output).await?;
+        let found = read(args, client, &unread, span, &mut newest, output).await?;
         unread.retain(|end| {
             found.get(&end.partition).is_none_or(|found| *found < u64::from(count))
                 && first_offset(end, span) > end.log_start_offset
@@ -39,8 +40,8 @@ pub(super) async fn print(
 
 /// Reads the last `span` offsets of partitions. Returns the number of records in each.
 async fn read(
+    args: &Args,
     client: &Client,
-    topic: &str,
     ends: &[PartitionOffset],
     span: u64,
     newest: &mut Newest<Record>,
@@ -49,10 +50,10 @@ async fn read(
     let start =
         |end: &PartitionOffset| (end.partition, OffsetSpec::Offset(first_offset(end, span)));
     let partitions = ends.iter().map(start).collect();
-    let config = ConsumerConfig { partitions, ..ConsumerConfig::new(topic, OffsetSpec::Earliest) };
+    let config = ConsumerConfig { partitions, ..args.config(args.topic()) };
     let ends = ends.iter().map(|end| (end.partition, end.offset)).collect();
     let consumer = client.consumer(config);
-    let filter = Filter::default();
+    let filter = args.filter.clone();
     let mut reader = Reader { consumer, ends: Some(ends), left: u64::MAX, filter };
     let mut found = BTreeMap::new();
     while let Some(event) = reader.next(output).await? {

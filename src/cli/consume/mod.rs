@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
+use std::mem::discriminant;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,7 @@ use self::destination::{Destination, Kind};
 use self::template::Template;
 use super::connection::{self, add_hint, usage_error, with_hint, with_topic_hint};
 use super::group::is_queue;
-use super::offset_spec::{Consent, parse_start, parse_start_or};
+use super::offset_spec::{Consent, parse_start, parse_start_or, time_of};
 use super::output::{Format, Output, Printing, tell};
 use super::record_json::line;
 use super::{ExitStatus, completions, progress};
@@ -55,13 +56,13 @@ pub(super) struct Args {
     until: Option<OffsetSpec>,
     #[command(flatten)]
     filter: Filter,
-    /// Print the last N records of the topic, then stop
+    /// Print the last N records of the topic, or of --key, then stop
     #[arg(
         long,
         value_name = "N",
         value_parser = clap::value_parser!(u32).range(1..),
         conflicts_with_all = [
-            "from", "until_end", "until", "key", "contains", "condition", "max_records", "group",
+            "from", "until_end", "until", "contains", "condition", "max_records", "group",
         ]
     )]
     last: Option<u32>,
@@ -164,6 +165,8 @@ impl Filter {
 const AFTER_HELP: &str = "\
 Without --from, reading starts at latest, or with --until and --until-end at earliest.
 --until-end prints its position to standard error. Pass it to --from to continue there.
+A time selects records by the time at which they were appended. With event: before it, as in
+event:2h, it selects them by their event times, such as the timestamps of Kafka's records.
 
 With --group, reading continues at the group's committed offsets until Ctrl-C.
 Offsets are committed every second and at the end, after a file has stored their records or the
@@ -198,7 +201,9 @@ Examples:
   quipu consume orders --partition 0 --from 500
   quipu consume orders --from 15m -o json | jq -r .value
   quipu consume orders --from 2026-11-20T10:00:00+01:00 --until 2026-11-20T11:00:00+01:00
+  quipu consume orders --from event:2026-11-20 --until event:2026-11-21
   quipu consume orders --key alice --until-end
+  quipu consume orders --key alice --last 1
   quipu consume orders --filter \"region = 'eu' AND value.total >= 100\" --until-end
   quipu consume orders -o '%p %o %k %v\\n'
   quipu consume orders --group billing --until-end -o json
@@ -264,6 +269,9 @@ async fn consume(
         }
         Err(error) => return Err(add_hint(client, topic, error).await),
     };
+    if let Some(warning) = consumer.warning() {
+        tell(format!("warning: --from: {warning}"));
+    }
     announce(topic, &started);
     if args.from.is_none() && ends.is_none() {
         tell("waiting for new records; --from earliest also reads the existing ones");
@@ -315,18 +323,27 @@ pub(super) async fn find_ends(
     end: OffsetSpec,
 ) -> anyhow::Result<BTreeMap<u32, u64>> {
     let mut spec = api::OffsetSpec::from(end);
-    if let Some(Spec::TimeMs(time_ms)) = spec.spec {
-        spec.spec = Some(Spec::EndTimeMs(time_ms));
-    }
+    spec.spec = match end {
+        OffsetSpec::TimeMs(ms) | OffsetSpec::AppendTimeMs(ms) => Some(Spec::EndTimeMs(ms)),
+        OffsetSpec::EventTimeMs(ms) => Some(Spec::EndEventTimeMs(ms)),
+        // An offset beyond the end of a partition counts as that end.
+        OffsetSpec::Offset(_) => api::OffsetSpec::from(OffsetSpec::Latest).spec,
+        _ => spec.spec,
+    };
     let request = api::ListOffsetsRequest {
         topic: topic.to_owned(),
         partitions,
         spec: Some(spec),
         ..Default::default()
     };
-    let found = with_topic_hint(client, topic, client.call(request)).await?.offsets;
+    let found = with_topic_hint(client, topic, client.call(request)).await?;
+    if matches!(end, OffsetSpec::TimeMs(_)) && !found.warning.is_empty() {
+        tell(format!("warning: --until: {}", found.warning));
+    }
+    let found = found.offsets;
     let end_of = |at: &PartitionOffset| match end {
         OffsetSpec::Latest => at.offset.max(at.acknowledged_end),
+        OffsetSpec::Offset(offset) => offset.min(at.offset.max(at.acknowledged_end)),
         _ => at.offset,
     };
     if found.iter().any(|at| at.high_watermark < end_of(at)) {
@@ -404,7 +421,8 @@ impl Args {
             Some(Start::At(start)) => (self.consent.apply(start), None),
             None => (default, None),
         };
-        if let (OffsetSpec::TimeMs(from), Some(OffsetSpec::TimeMs(until))) = (start, self.until)
+        if let (Some(from), Some(until)) = (time_of(start), self.until.and_then(time_of))
+            && self.until.map(|it| discriminant(&it)) == Some(discriminant(&start))
             && until < from
         {
             usage_error(&format!("--until {} is before --from {}", time(until), time(from)));

@@ -49,8 +49,13 @@ pub enum OffsetSpec {
     /// The record with this offset.
     Offset(u64),
     /// The first record appended at this time or later, in milliseconds since the Unix epoch. The
-    /// server rejects a time in the future.
+    /// server rejects a time in the future. If the event times of the records are far from their
+    /// append times, a reader logs a warning, and a call about a group fails.
     TimeMs(i64),
+    /// Like `TimeMs`, for an application that means the append time in any case.
+    AppendTimeMs(i64),
+    /// The first record whose event time, or else append time, is this time or later.
+    EventTimeMs(i64),
     /// Like `TimeMs`, but accepts a time in the future. It skips all existing records.
     FutureTimeMs(i64),
 }
@@ -69,8 +74,11 @@ pub struct ConsumerConfig {
     /// begin at their start offsets above. Instead of a gap in the history that the application has
     /// seen, the consumer then returns [`Error::StalePosition`]. Default: none.
     pub position: Option<Position>,
-    /// Read only the records with this key. The server still scans all records. Default: none.
+    /// Read only the records with this key. Default: none.
     pub key: Option<Bytes>,
+    /// A [`Replay`] with a key reads only the partitions in which the key's hash places it. That is
+    /// faster, but misses records whose producers have chosen the partition. Default: false.
+    pub in_key_partition: bool,
     /// The number of bytes that the server may send ahead, 64 KiB to 64 MiB. Default: 8 MiB.
     pub credit_bytes: u32,
 }
@@ -84,6 +92,7 @@ impl ConsumerConfig {
             start,
             position: None,
             key: None,
+            in_key_partition: false,
             credit_bytes: 8 << 20,
         }
     }
@@ -101,6 +110,18 @@ pub enum Event {
     Record(Record),
     /// Records were removed by retention or a deletion before the consumer read them.
     Gap(Gap),
+}
+
+/// The events of one message, after which a projection can commit.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Batch {
+    /// Records and gaps of one partition. Empty if the batch only says that the reader has caught
+    /// up.
+    pub events: Vec<Event>,
+    /// The position after these events.
+    pub position: Position,
+    /// True if the reader knows of no further record in any partition.
+    pub is_caught_up: bool,
 }
 
 /// The offsets of a partition in the latest message of the server.
@@ -126,6 +147,9 @@ pub struct Consumer {
     has_end: bool,
     positions: BTreeMap<u32, Offsets>,
     has_read_lost_records: bool,
+    /// [`Batch::is_caught_up`] of the last batch.
+    was_caught_up: bool,
+    warning: Option<String>,
     reading_since_ms: u64,
     subscription: Option<Subscription>,
     /// The task that opens the next subscription, if any. It outlives a cancelled call, because an
@@ -149,6 +173,8 @@ impl Client {
             has_end: false,
             positions: BTreeMap::new(),
             has_read_lost_records: false,
+            was_caught_up: false,
+            warning: None,
             reading_since_ms: 0,
             subscription: None,
             opening: JoinSet::new(),
@@ -196,6 +222,36 @@ impl Consumer {
             }
             self.advance().await?;
         }
+    }
+
+    /// Waits for the next records and gaps, or until the consumer has caught up.
+    ///
+    /// # Errors
+    /// Like [`Consumer::next`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn next_batch(&mut self) -> Result<Batch, Error> {
+        loop {
+            let is_at_end =
+                |at: &Offsets| at.next_offset >= at.end_offset.unwrap_or(at.high_watermark);
+            let is_caught_up = !self.positions.is_empty() && self.positions.values().all(is_at_end);
+            if !self.events.is_empty() || (is_caught_up && !self.was_caught_up) {
+                self.was_caught_up = is_caught_up;
+                let events = self.events.drain(..).collect();
+                return Ok(Batch { events, position: self.position(), is_caught_up });
+            }
+            if self.has_received_all() {
+                return std::future::pending().await;
+            }
+            self.advance().await?;
+        }
+    }
+
+    /// Returns the server's warning about the start, which is also logged: see
+    /// [`OffsetSpec::TimeMs`].
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
     }
 
     /// Returns the records and gaps as a stream. After an error, the stream continues with the next
@@ -282,7 +338,13 @@ impl Consumer {
 
     fn take(&mut self, message: Message) -> Result<(), Error> {
         match message {
-            Message::Assigned(assigned) => self.on_assigned(assigned.assignments),
+            Message::Assigned(assigned) => {
+                if !assigned.warning.is_empty() {
+                    tracing::warn!("{}", assigned.warning);
+                    self.warning = Some(assigned.warning);
+                }
+                self.on_assigned(assigned.assignments)
+            }
             Message::Data(data) => self.on_data(&data),
             Message::Gap(gap) => {
                 let partition = gap.assignment_id as u32;
@@ -385,6 +447,7 @@ impl Consumer {
             credit_bytes: self.config.credit_bytes,
             end: self.has_end.then(|| OffsetSpec::Latest.into()),
             key: self.config.key.clone(),
+            in_key_partition: self.config.in_key_partition,
             decompress: self.config.key.is_some(),
             stored_batches: true,
             accepted_codecs: accepted_codecs(),
@@ -422,6 +485,8 @@ impl From<OffsetSpec> for api::OffsetSpec {
             OffsetSpec::TimeMs(time_ms) | OffsetSpec::FutureTimeMs(time_ms) => {
                 Spec::TimeMs(time_ms)
             }
+            OffsetSpec::AppendTimeMs(time_ms) => Spec::AppendTimeMs(time_ms),
+            OffsetSpec::EventTimeMs(time_ms) => Spec::EventTimeMs(time_ms),
         };
         let allow_future_time = matches!(start, OffsetSpec::FutureTimeMs(_));
         Self { spec: Some(spec), allow_future_time }

@@ -1,6 +1,6 @@
 //! Reads the records that a topic has now, and then ends.
 
-use super::{Consumer, ConsumerConfig, Event};
+use super::{Batch, Consumer, ConsumerConfig, Event};
 use crate::{Client, Error, Position};
 
 /// A reader that ends after the records that were acknowledged before its first call.
@@ -25,6 +25,17 @@ impl Replay {
             self.0.advance().await?;
         }
         Ok(self.0.try_next())
+    }
+
+    /// Like [`Consumer::next_batch`]. Returns `None` after the batch that has caught up.
+    ///
+    /// # Errors
+    /// Like [`Replay::next`].
+    pub async fn next_batch(&mut self) -> Result<Option<Batch>, Error> {
+        if self.0.was_caught_up {
+            return Ok(None);
+        }
+        self.0.next_batch().await.map(Some)
     }
 
     /// Returns the underlying consumer, which waits forever once it has reached the end.

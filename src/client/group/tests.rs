@@ -137,6 +137,7 @@ impl World {
             expected.processed = next_offset;
         }
         self.receive(ServerMessage::Assigned(ConsumeAssigned {
+            warning: String::new(),
             assignments: vec![Assignment {
                 assignment_id: self.last_assignment,
                 topic: "t".into(),

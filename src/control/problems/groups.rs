@@ -4,7 +4,7 @@ use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::topic_of;
 use quipu_engine::group::{GROUPS_MAX, Group, Groups, KAFKA_TOPICS_MAX, Member, Mode};
 use quipu_protocol::advice;
-use quipu_protocol::proto::internal::{MissedRecords, Stall};
+use quipu_protocol::proto::internal::{CrashLoop, MissedRecords, Stall};
 use quipu_protocol::proto::v1::Finding;
 use quipu_protocol::types::LogId;
 use quipu_protocol::types::text::{count, time};
@@ -79,6 +79,24 @@ pub(super) fn of_stall(state: &State, stall: &Stall, now_ms: i64) -> Option<Find
     Some(stalled(group, member, &about, stall.since_ms))
 }
 
+/// Returns the finding of a group whose members keep ending at one offset.
+pub(super) fn of_crash_loop(state: &State, found: &CrashLoop) -> Option<Finding> {
+    let name = &state.groups().get(found.group_id?)?.name;
+    let (topic, partition) = topic_of(LogId::of(found.log_id))?;
+    let topic = &state.topic(topic)?.name;
+    let what = format!(
+        "members of group {name} have begun at offset {} at least {} times, and committed nothing",
+        found.offset, found.starts
+    );
+    let remedy = advice!(
+        "see their logs: they may crash at a record. `quipu group skip {name} --topic {place}` \
+         shows the first one, and skips it if you confirm",
+        name,
+        place = format!("{topic}:{partition}")
+    );
+    Some(Finding::problem(&format!("{topic}/{partition}"), what, remedy))
+}
+
 fn is_late(since_ms: i64, now_ms: i64) -> bool {
     now_ms.saturating_sub(since_ms) >= STALLED_MS_MAX
 }
@@ -95,9 +113,10 @@ fn stalled(group: &Group, member: &Member, partition: &str, since_ms: i64) -> Fi
     );
     let remedy = advice!(
         "see its log: it may hang, or fail at one record; after a restart, other members \
-         continue. To skip the record, see `quipu group reset --help`; `quipu group describe \
-         {name}` shows the offset",
-        name = group.name
+         continue. `quipu group skip {name} --topic {place}` shows the record, and skips it if \
+         you confirm",
+        name = group.name,
+        place = partition.replace('/', ":")
     );
     Finding::problem(partition, what, remedy)
 }

@@ -320,6 +320,7 @@ async fn of_offsets(
         .iter()
         .filter_map(|stall| groups::of_stall(state, stall, now_ms()))
         .collect();
+    findings.extend(measured.crash_loops.iter().filter_map(|it| groups::of_crash_loop(state, it)));
     for (id, missed) in &measured.missed {
         findings.extend(state.groups().get(*id).map(|group| groups::of_missed(group, missed)));
     }

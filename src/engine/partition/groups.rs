@@ -129,6 +129,8 @@ pub struct Position {
     pub offset: Option<u64>,
     /// The records that the group has, if it is a queue.
     pub queue: Option<QueueCounts>,
+    /// Grows whenever another member takes over the partition.
+    pub generation: u64,
 }
 
 impl Position {
@@ -248,7 +250,12 @@ impl Groups {
             let counts = queue
                 .map(|queue| queue.counts(offset.unwrap_or(0), self.queues.limit(queue), leader));
             let first_needed = queue.and_then(Queue::first_in_log).or(offset);
-            Position { group: *id, offset: first_needed, queue: counts }
+            Position {
+                group: *id,
+                offset: first_needed,
+                queue: counts,
+                generation: group.generation,
+            }
         };
         self.by_id.iter().map(position).collect()
     }

@@ -12,7 +12,7 @@
 
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use quipu_protocol::proto::internal::{
@@ -53,6 +53,17 @@ pub struct Handle {
     outcomes: Arc<Outcomes>,
     /// See [`Self::of_origin`].
     reads_origin: bool,
+}
+
+/// Tells a replica from the earlier and later replicas of its log on this node, without keeping it
+/// open.
+#[derive(Debug, Clone)]
+pub struct Opening(Weak<Outcomes>);
+
+impl PartialEq for Opening {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
 }
 
 /// Memory budget for waiting appends, with a separate one for mirrors of other clusters. Clones
@@ -234,6 +245,11 @@ impl Handle {
     /// origin's groups, instead of the mirror's own.
     pub fn of_origin(self) -> Self {
         Self { reads_origin: true, ..self }
+    }
+
+    /// Returns the identity of the replica.
+    pub fn opening(&self) -> Opening {
+        Opening(Arc::downgrade(&self.outcomes))
     }
 
     /// Returns the id of the partition's log.

@@ -75,7 +75,7 @@ pub use self::groups::{
     CommittedOffset, GROUPS_MAX, Group, Groups, Position, QueueCall, QueueRef, QueueWait, ScanStart,
 };
 pub use self::handle::{
-    AppendBudget, Appended, CurrentRole, Handle, MirrorFuture, PendingAppend, RequestError,
+    AppendBudget, Appended, CurrentRole, Handle, MirrorFuture, Opening, PendingAppend, RequestError,
 };
 pub use self::message_ids::{FIRST_MESSAGE_ID, MESSAGE_ID_MS, MESSAGE_IDS_MAX, set_message_id};
 pub use self::mirror::commits::CommitCheck;

@@ -217,7 +217,7 @@ fn parse_start(value: &str) -> Option<Spec> {
         "latest" => Some(Spec::Boundary(LogBoundary::Latest.into())),
         _ => {
             let age_ms = parse_duration_ms(value.strip_prefix("by_duration:")?)?;
-            Some(Spec::TimeMs(now_ms().saturating_sub(age_ms).max(0)))
+            Some(Spec::EventTimeMs(now_ms().saturating_sub(age_ms).max(0)))
         }
     }
 }

@@ -137,6 +137,14 @@ pub static KEYS: &[Key] = &[
          the connections that have held the most for longest",
     ),
     key(
+        "key_index_size",
+        Text("256MiB"),
+        size(0, 64 * GIB, |c, v| c.limits.key_index_bytes = v as usize),
+        "Memory for the index that reads by key build, with 8 bytes for each record, capped at an \
+         eighth of the machine's or the container's memory. Records that do not fit are scanned \
+         by each read",
+    ),
+    key(
         "drain_timeout",
         Text("30s"),
         time(0, HOUR, |c, v| c.drain_timeout = v),

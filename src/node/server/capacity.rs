@@ -55,6 +55,7 @@ impl Capacity {
         let eighth = usize::try_from(self.memory_max / 8).unwrap_or(usize::MAX);
         let fit = |limit: &mut usize, bytes: usize| *limit = (*limit).min(eighth / bytes).max(1);
         fit(&mut limits.client_memory_bytes, 1);
+        limits.key_index_bytes = limits.key_index_bytes.min(eighth);
         fit(&mut limits.connections_max, CONNECTION_BYTES);
         fit(&mut limits.requests_in_flight_max, CALL_BYTES);
         *append_buffer_bytes = u32::try_from(eighth).unwrap_or(u32::MAX).min(*append_buffer_bytes);

@@ -906,6 +906,16 @@ static METRICS: &[CollectedMetric<Snapshot>] = &[
         Read::Gauge(|s| s.node().registry().append_budget().used_bytes().1),
     ),
     CollectedMetric::bytes(
+        "quipu_key_index_used",
+        "Memory for the index of reads by key. At its limit, these reads scan the other records",
+        Read::Gauge(|s| s.context.key_index().used_bytes().0),
+    ),
+    CollectedMetric::bytes(
+        "quipu_key_index_limit",
+        "Maximum memory for the index of reads by key, key_index_size",
+        Read::Gauge(|s| s.context.key_index().used_bytes().1),
+    ),
+    CollectedMetric::bytes(
         "quipu_read_buffer_used",
         "Memory for records that clients have not read yet",
         Read::Gauge(|s| s.context.read_buffer().used_bytes().0),

@@ -9,6 +9,7 @@ mod demo;
 mod dev;
 mod group_command;
 mod groups;
+mod history;
 mod inputs;
 mod links;
 mod offline;

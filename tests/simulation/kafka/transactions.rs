@@ -28,7 +28,7 @@ use quipu::proto::v1::{
 };
 use quipu::types::now_ms;
 use quipu_testing::http1::get;
-use quipu_testing::kafka::{Client, batch, fetch, in_transaction, produce, settle};
+use quipu_testing::kafka::{Client, batch, fetch, produce, record_in_transaction, settle};
 use quipu_testing::queues::{self, QUEUE};
 use quipu_testing::{TIMEOUT, wait_for};
 use tokio::time::{sleep, timeout};
@@ -46,6 +46,8 @@ const UNKNOWN_PRODUCER_ID: i16 = 59;
 
 /// A client that writes to one partition in transactions.
 pub struct Producer {
+    /// The key of its records.
+    pub key: Option<&'static [u8]>,
     nodes: Vec<SocketAddr>,
     /// The connection to the coordinator.
     pub(super) client: Client,
@@ -96,7 +98,7 @@ impl Producer {
         let InitProducerIdResponse { error_code, producer_id: id, producer_epoch: epoch, .. } =
             init(&mut client, timeout_ms, NONE).await;
         assert_eq!(error_code, 0);
-        Self { nodes: nodes.to_vec(), client, id, epoch, next_sequence: 0 }
+        Self { key: None, nodes: nodes.to_vec(), client, id, epoch, next_sequence: 0 }
     }
 
     /// Connects to the coordinator of other nodes, and keeps the producer.
@@ -170,7 +172,13 @@ impl Producer {
     }
 
     fn produce_request(&self, value: &str) -> ProduceRequest {
-        in_transaction(ID, TOPIC, value, (self.id, self.epoch, self.next_sequence))
+        let record = quipu::batch::Record {
+            key: self.key,
+            value: Some(value.as_bytes()),
+            ..Default::default()
+        };
+        let producer = (self.id, self.epoch, self.next_sequence);
+        record_in_transaction(ID, TOPIC, record, producer)
     }
 
     async fn produce(&mut self, value: &str) -> i16 {

@@ -7,6 +7,7 @@
 //! | `amqp` | publishers, consumers, bindings and temporary queues of AMQP clients |
 //! | `bucket` | a bucket that fails, and restores after the run |
 //! | `clients` | clients that only the simulation has. `quipu_testing::workloads` has the others |
+//! | `keys` | reads by key, compared with scans |
 //! | `losses` | recoveries, failovers and restores, with readers of every kind |
 //! | `restores` | random changes of topics, groups and queues, and restores to random times |
 //! | `shares` | share consumers of Kafka |
@@ -19,6 +20,7 @@ mod amqp;
 mod bucket;
 mod clients;
 mod faults;
+mod keys;
 mod losses;
 mod restores;
 mod shares;

@@ -79,7 +79,8 @@ impl Session {
     }
 
     pub async fn assign(&self, assignments: Vec<api::Assignment>) {
-        self.send(ToClient::Assigned(api::ConsumeAssigned { assignments })).await;
+        self.send(ToClient::Assigned(api::ConsumeAssigned { assignments, ..Default::default() }))
+            .await;
     }
 
     /// Sends a batch with records of 100 bytes. Returns the used credit.

@@ -460,7 +460,11 @@ impl LogService for Node {
             ..api::PartitionOffset::default()
         });
         let offsets = offsets.collect();
-        Ok(Response::new(api::ListOffsetsResponse { topic_id: TOPIC_ID.into(), offsets }))
+        Ok(Response::new(api::ListOffsetsResponse {
+            topic_id: TOPIC_ID.into(),
+            offsets,
+            ..Default::default()
+        }))
     }
 
     async fn init_producer(

@@ -27,7 +27,8 @@ pub(super) async fn run(
     }
     let mut session = begin(&node, start);
     let assignments = session.assignments(&node);
-    let mut next = Some(ToClient::Assigned(api::ConsumeAssigned { assignments }));
+    let mut next =
+        Some(ToClient::Assigned(api::ConsumeAssigned { assignments, ..Default::default() }));
     loop {
         if let Some(message) = next.take() {
             let response = api::ConsumeResponse { message: Some(message) };

@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use prost::Message as _;
 use quipu_engine::cluster::State;
 use quipu_engine::group::{DeadLetterRoute, Group};
 use quipu_engine::partition::{Content, EXPIRED, TOO_LONG};
@@ -26,6 +25,7 @@ use crate::exchange::publisher::{Publisher, Target};
 use crate::names::{RESERVED_PREFIX, name_of};
 use crate::peer::{CallSource, RequestContext};
 use crate::progress::partitions::GroupPartition;
+use crate::queue::content::copy_of;
 use crate::queue::failed;
 use crate::{Context, Error, Freshness};
 
@@ -137,8 +137,7 @@ impl DeadLetterRouter {
                 finished.push(letter);
                 continue;
             };
-            let record = LogRecord::decode(content.record);
-            let record = record.map_err(|_| Error::Unexpected("a record is invalid"))?;
+            let record = copy_of(content)?;
             let reason = reason_of(queue, &letter);
             let passed = passed_queues(&record, &partition.topic, &queue.name, reason);
             let targets = match copies_of(state, queue, to, &letter, &passed, record) {

@@ -287,7 +287,10 @@ impl Node {
             resumed: resumed.is_some(),
             ..Default::default()
         };
-        self.send(Response::Assigned(api::ConsumeAssigned { assignments: vec![assignment] }));
+        self.send(Response::Assigned(api::ConsumeAssigned {
+            assignments: vec![assignment],
+            ..Default::default()
+        }));
         self.send_records(partition);
     }
 

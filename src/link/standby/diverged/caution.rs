@@ -12,7 +12,7 @@ use std::time::Duration;
 use quipu_api::Error;
 use quipu_api::peer::RequestContext;
 use quipu_api::progress::partitions::{GroupPartition, partitions_of};
-use quipu_api::queue::content::read_from;
+use quipu_api::queue::content::{copy_of, read_from};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{SetAside, Stage, Topic};
 use quipu_engine::group::{Group, Mode, subscription};
@@ -22,7 +22,7 @@ use quipu_protocol::skips;
 use quipu_protocol::types::now_ms;
 
 use super::proof::{Found, Standing};
-use super::records::{Leader, decode};
+use super::records::Leader;
 
 /// The number of a topic's records whose keys are compared, on each side.
 const COMPARED_MAX: usize = 1_000_000;
@@ -217,7 +217,7 @@ async fn read_keys(
         let read = read_from(leader.context, partition, next..offsets.end, call).await?;
         left = left.saturating_sub(read.contents.len());
         for content in read.contents.into_values() {
-            keys.extend(decode(content.record)?.key.map(|key| hasher.hash_one(key)));
+            keys.extend(copy_of(content)?.key.map(|key| hasher.hash_one(key)));
         }
         next = read.end;
         if left == 0 || call.time_left() < TIME_RESERVED {

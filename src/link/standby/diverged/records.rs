@@ -3,16 +3,14 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use bytes::Bytes;
-use prost::Message as _;
 use quipu_api::peer::RequestContext;
 use quipu_api::progress::partitions::{GroupPartition, partitions_of};
-use quipu_api::queue::content::read_from;
+use quipu_api::queue::content::{copy_of, read_from};
 use quipu_api::{Context, Error, Route};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{CommandKind, Id, NoteResent, SetAside, Topic, Unsent};
 use quipu_engine::group::Mode;
-use quipu_engine::partition::{Handle, QueueRef};
+use quipu_engine::partition::{Content, Handle, QueueRef};
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecord, OpenRecordKind};
 use quipu_protocol::proto::v1::{LogRecord, OffsetRange};
 use quipu_protocol::skips;
@@ -161,8 +159,11 @@ impl<'a> Leader<'a> {
             true => !details.is_unprocessed_only,
             false => offset >= details.unprocessed_end,
         };
-        if let Some(OpenRecord { offset, record: Some(record), .. }) = self.next_kept(from).await? {
-            let records = if is_due(offset) { vec![decode(record)?] } else { Vec::new() };
+        if let Some(OpenRecord { offset, record: Some(record), append_time_ms, .. }) =
+            self.next_kept(from).await?
+        {
+            let content = Content { append_time_ms, record };
+            let records = if is_due(offset) { vec![copy_of(content)?] } else { Vec::new() };
             return Ok((records, Some(offset + 1)));
         }
         let bytes_max =
@@ -187,7 +188,7 @@ impl<'a> Leader<'a> {
                 if is_full && !records.is_empty() {
                     return Ok((records, Some(offset)));
                 }
-                records.push(decode(content.record)?);
+                records.push(copy_of(content)?);
             }
             next = read.end;
         }
@@ -267,8 +268,4 @@ impl<'a> Leader<'a> {
         }
         Ok(open)
     }
-}
-
-pub(super) fn decode(record: Bytes) -> Result<LogRecord, Error> {
-    LogRecord::decode(record).map_err(|_| Error::Unexpected("a stored record is invalid"))
 }

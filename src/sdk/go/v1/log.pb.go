@@ -409,8 +409,8 @@ type ProduceRequest struct {
 	// Stores nothing, and succeeds if an earlier attempt stored the batch. Set only by nodes.
 	IsLookup bool `protobuf:"varint,12,opt,name=is_lookup,json=isLookup,proto3" json:"is_lookup,omitempty"`
 	// Like `unchanged_since`, but the condition is that the key of the batch does not exist: the
-	// partition contains no record with the key, or the last one is a tombstone. The server scans the
-	// whole partition, and fails with FAILED_PRECONDITION if that takes over half of the deadline.
+	// partition contains no record with the key, or the last one is a tombstone. The server searches
+	// for that record as FetchLatest does.
 	IfAbsent      bool `protobuf:"varint,13,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -952,8 +952,11 @@ type OffsetSpec struct {
 	//	*OffsetSpec_TimeMs
 	//	*OffsetSpec_Group
 	//	*OffsetSpec_EndTimeMs
+	//	*OffsetSpec_AppendTimeMs
+	//	*OffsetSpec_EventTimeMs
+	//	*OffsetSpec_EndEventTimeMs
 	Spec isOffsetSpec_Spec `protobuf_oneof:"spec"`
-	// Accepts a `time_ms` more than 10 s ahead of the server's clock. Starting at such a time skips
+	// Accepts a time more than 10 s ahead of the server's clock. Starting at such a time skips
 	// all existing records.
 	AllowFutureTime bool `protobuf:"varint,5,opt,name=allow_future_time,json=allowFutureTime,proto3" json:"allow_future_time,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -1042,6 +1045,33 @@ func (x *OffsetSpec) GetEndTimeMs() int64 {
 	return 0
 }
 
+func (x *OffsetSpec) GetAppendTimeMs() int64 {
+	if x != nil {
+		if x, ok := x.Spec.(*OffsetSpec_AppendTimeMs); ok {
+			return x.AppendTimeMs
+		}
+	}
+	return 0
+}
+
+func (x *OffsetSpec) GetEventTimeMs() int64 {
+	if x != nil {
+		if x, ok := x.Spec.(*OffsetSpec_EventTimeMs); ok {
+			return x.EventTimeMs
+		}
+	}
+	return 0
+}
+
+func (x *OffsetSpec) GetEndEventTimeMs() int64 {
+	if x != nil {
+		if x, ok := x.Spec.(*OffsetSpec_EndEventTimeMs); ok {
+			return x.EndEventTimeMs
+		}
+	}
+	return 0
+}
+
 func (x *OffsetSpec) GetAllowFutureTime() bool {
 	if x != nil {
 		return x.AllowFutureTime
@@ -1066,6 +1096,9 @@ type OffsetSpec_Offset struct {
 type OffsetSpec_TimeMs struct {
 	// The first record that was appended at this time or later, in milliseconds since the Unix
 	// epoch. The end of the log if there is none.
+	//
+	// If the event times of the records there are far from their append times, a read gets a
+	// warning, and a request about a group fails. Name the clock with one of the last three fields.
 	TimeMs int64 `protobuf:"varint,3,opt,name=time_ms,json=timeMs,proto3,oneof"`
 }
 
@@ -1081,6 +1114,23 @@ type OffsetSpec_EndTimeMs struct {
 	EndTimeMs int64 `protobuf:"varint,6,opt,name=end_time_ms,json=endTimeMs,proto3,oneof"`
 }
 
+type OffsetSpec_AppendTimeMs struct {
+	// Like `time_ms`, for a caller that means the append time.
+	AppendTimeMs int64 `protobuf:"varint,7,opt,name=append_time_ms,json=appendTimeMs,proto3,oneof"`
+}
+
+type OffsetSpec_EventTimeMs struct {
+	// The first record whose event time is this time or later. A record without an event time has
+	// its append time. Later records can have earlier event times. The server reads records to find
+	// it, and fails with OVERLOADED shortly before the deadline; a retry continues the search.
+	EventTimeMs int64 `protobuf:"varint,8,opt,name=event_time_ms,json=eventTimeMs,proto3,oneof"`
+}
+
+type OffsetSpec_EndEventTimeMs struct {
+	// Like `end_time_ms`, by event time. As the end of a read, `event_time_ms` has this meaning.
+	EndEventTimeMs int64 `protobuf:"varint,9,opt,name=end_event_time_ms,json=endEventTimeMs,proto3,oneof"`
+}
+
 func (*OffsetSpec_Boundary) isOffsetSpec_Spec() {}
 
 func (*OffsetSpec_Offset) isOffsetSpec_Spec() {}
@@ -1090,6 +1140,12 @@ func (*OffsetSpec_TimeMs) isOffsetSpec_Spec() {}
 func (*OffsetSpec_Group) isOffsetSpec_Spec() {}
 
 func (*OffsetSpec_EndTimeMs) isOffsetSpec_Spec() {}
+
+func (*OffsetSpec_AppendTimeMs) isOffsetSpec_Spec() {}
+
+func (*OffsetSpec_EventTimeMs) isOffsetSpec_Spec() {}
+
+func (*OffsetSpec_EndEventTimeMs) isOffsetSpec_Spec() {}
 
 // Request of Fetch.
 type FetchRequest struct {
@@ -1117,8 +1173,13 @@ type FetchRequest struct {
 	// With `stored_batches`, batches that a node has compressed stay compressed if their codec is
 	// listed here. Otherwise, the client gets them as their producers sent them.
 	AcceptedCodecs []Codec `protobuf:"varint,10,rep,packed,name=accepted_codecs,json=acceptedCodecs,proto3,enum=quipu.v1.Codec" json:"accepted_codecs,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Returns only the records with this key, or with `stored_batches` the batches that may have one.
+	// A response without records can still advance `next_offset`. Optional.
+	Key []byte `protobuf:"bytes,11,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// With `key`, allows the server to omit records that a later one follows. Set only by nodes.
+	NeedsOnlyLast bool `protobuf:"varint,12,opt,name=needs_only_last,json=needsOnlyLast,proto3" json:"needs_only_last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchRequest) Reset() {
@@ -1221,6 +1282,20 @@ func (x *FetchRequest) GetAcceptedCodecs() []Codec {
 	return nil
 }
 
+func (x *FetchRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *FetchRequest) GetNeedsOnlyLast() bool {
+	if x != nil {
+		return x.NeedsOnlyLast
+	}
+	return false
+}
+
 // Response of Fetch.
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1241,7 +1316,9 @@ type FetchResponse struct {
 	IsSkip bool `protobuf:"varint,7,opt,name=is_skip,json=isSkip,proto3" json:"is_skip,omitempty"`
 	// The offset up to which the replica has compacted the partition, or 0. A record before it may
 	// have replaced earlier records of its key.
-	CompactedEnd  uint64 `protobuf:"varint,8,opt,name=compacted_end,json=compactedEnd,proto3" json:"compacted_end,omitempty"`
+	CompactedEnd uint64 `protobuf:"varint,8,opt,name=compacted_end,json=compactedEnd,proto3" json:"compacted_end,omitempty"`
+	// With `key`, the size of the batches that were examined and not returned, in bytes.
+	ScannedBytes  uint64 `protobuf:"varint,9,opt,name=scanned_bytes,json=scannedBytes,proto3" json:"scanned_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1332,6 +1409,142 @@ func (x *FetchResponse) GetCompactedEnd() uint64 {
 	return 0
 }
 
+func (x *FetchResponse) GetScannedBytes() uint64 {
+	if x != nil {
+		return x.ScannedBytes
+	}
+	return 0
+}
+
+// Request of FetchLatest.
+type FetchLatestRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The key.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// See ConsumeAssign.in_key_partition.
+	InKeyPartition bool `protobuf:"varint,3,opt,name=in_key_partition,json=inKeyPartition,proto3" json:"in_key_partition,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *FetchLatestRequest) Reset() {
+	*x = FetchLatestRequest{}
+	mi := &file_quipu_v1_log_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FetchLatestRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FetchLatestRequest) ProtoMessage() {}
+
+func (x *FetchLatestRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_log_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FetchLatestRequest.ProtoReflect.Descriptor instead.
+func (*FetchLatestRequest) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *FetchLatestRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *FetchLatestRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *FetchLatestRequest) GetInKeyPartition() bool {
+	if x != nil {
+		return x.InKeyPartition
+	}
+	return false
+}
+
+// Response of FetchLatest.
+type FetchLatestResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The record. Absent if the key has none, or if its last record is a tombstone. If several
+	// partitions have the key, the record with the latest append time counts.
+	Record *StoredRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
+	// The index of the record's partition.
+	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	// The position after all records of the key, for a conditional append or a reader.
+	Position      *Position `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FetchLatestResponse) Reset() {
+	*x = FetchLatestResponse{}
+	mi := &file_quipu_v1_log_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FetchLatestResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FetchLatestResponse) ProtoMessage() {}
+
+func (x *FetchLatestResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quipu_v1_log_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FetchLatestResponse.ProtoReflect.Descriptor instead.
+func (*FetchLatestResponse) Descriptor() ([]byte, []int) {
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *FetchLatestResponse) GetRecord() *StoredRecord {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+func (x *FetchLatestResponse) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *FetchLatestResponse) GetPosition() *Position {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
 // The records to read from one partition.
 type PartitionStart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1347,7 +1560,7 @@ type PartitionStart struct {
 
 func (x *PartitionStart) Reset() {
 	*x = PartitionStart{}
-	mi := &file_quipu_v1_log_proto_msgTypes[10]
+	mi := &file_quipu_v1_log_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1359,7 +1572,7 @@ func (x *PartitionStart) String() string {
 func (*PartitionStart) ProtoMessage() {}
 
 func (x *PartitionStart) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[10]
+	mi := &file_quipu_v1_log_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1372,7 +1585,7 @@ func (x *PartitionStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStart.ProtoReflect.Descriptor instead.
 func (*PartitionStart) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{10}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PartitionStart) GetPartition() uint32 {
@@ -1450,7 +1663,7 @@ type ConsumeJoin struct {
 
 func (x *ConsumeJoin) Reset() {
 	*x = ConsumeJoin{}
-	mi := &file_quipu_v1_log_proto_msgTypes[11]
+	mi := &file_quipu_v1_log_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1462,7 +1675,7 @@ func (x *ConsumeJoin) String() string {
 func (*ConsumeJoin) ProtoMessage() {}
 
 func (x *ConsumeJoin) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[11]
+	mi := &file_quipu_v1_log_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1475,7 +1688,7 @@ func (x *ConsumeJoin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeJoin.ProtoReflect.Descriptor instead.
 func (*ConsumeJoin) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{11}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ConsumeJoin) GetGroup() string {
@@ -1593,7 +1806,7 @@ type ResumePosition struct {
 
 func (x *ResumePosition) Reset() {
 	*x = ResumePosition{}
-	mi := &file_quipu_v1_log_proto_msgTypes[12]
+	mi := &file_quipu_v1_log_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1605,7 +1818,7 @@ func (x *ResumePosition) String() string {
 func (*ResumePosition) ProtoMessage() {}
 
 func (x *ResumePosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[12]
+	mi := &file_quipu_v1_log_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1618,7 +1831,7 @@ func (x *ResumePosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumePosition.ProtoReflect.Descriptor instead.
 func (*ResumePosition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{12}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ResumePosition) GetTopicId() string {
@@ -1681,8 +1894,13 @@ type ConsumeAssign struct {
 	// applies to the batches that producers have compressed. A batch is decompressed in any case if
 	// the server has to remove records from it, or if it is compacted and `decompress` is set.
 	AcceptedCodecs []Codec `protobuf:"varint,14,rep,packed,name=accepted_codecs,json=acceptedCodecs,proto3,enum=quipu.v1.Codec" json:"accepted_codecs,omitempty"`
-	// Sends only the records with this key. Optional. The server still scans all records.
+	// Sends only the records with this key. Optional. The server indexes the keys that such a read
+	// passes, so that later reads need no scan.
 	Key []byte `protobuf:"bytes,11,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// With `key` and `end`, reads only the partitions in which the hash of the key places it, or did
+	// before partitions were added. That is faster, but misses records whose producers have chosen
+	// the partition in another way. Has no effect with `partitions`.
+	InKeyPartition bool `protobuf:"varint,15,opt,name=in_key_partition,json=inKeyPartition,proto3" json:"in_key_partition,omitempty"`
 	// Continues an earlier read. Partitions that the position lacks begin at their `start`, by
 	// default at the earliest record. The stream fails with STALE_POSITION, at its start or later, if
 	// the topic cannot continue the position without a gap in the history that the client has seen.
@@ -1696,7 +1914,7 @@ type ConsumeAssign struct {
 
 func (x *ConsumeAssign) Reset() {
 	*x = ConsumeAssign{}
-	mi := &file_quipu_v1_log_proto_msgTypes[13]
+	mi := &file_quipu_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1926,7 @@ func (x *ConsumeAssign) String() string {
 func (*ConsumeAssign) ProtoMessage() {}
 
 func (x *ConsumeAssign) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[13]
+	mi := &file_quipu_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1939,7 @@ func (x *ConsumeAssign) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeAssign.ProtoReflect.Descriptor instead.
 func (*ConsumeAssign) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{13}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ConsumeAssign) GetTopic() string {
@@ -1794,6 +2012,13 @@ func (x *ConsumeAssign) GetKey() []byte {
 	return nil
 }
 
+func (x *ConsumeAssign) GetInKeyPartition() bool {
+	if x != nil {
+		return x.InKeyPartition
+	}
+	return false
+}
+
 func (x *ConsumeAssign) GetPosition() *Position {
 	if x != nil {
 		return x.Position
@@ -1823,7 +2048,7 @@ type ConsumeStart struct {
 
 func (x *ConsumeStart) Reset() {
 	*x = ConsumeStart{}
-	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	mi := &file_quipu_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1835,7 +2060,7 @@ func (x *ConsumeStart) String() string {
 func (*ConsumeStart) ProtoMessage() {}
 
 func (x *ConsumeStart) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[14]
+	mi := &file_quipu_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1848,7 +2073,7 @@ func (x *ConsumeStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeStart.ProtoReflect.Descriptor instead.
 func (*ConsumeStart) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ConsumeStart) GetAssignmentId() uint64 {
@@ -1876,7 +2101,7 @@ type ConsumeCredit struct {
 
 func (x *ConsumeCredit) Reset() {
 	*x = ConsumeCredit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[15]
+	mi := &file_quipu_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1888,7 +2113,7 @@ func (x *ConsumeCredit) String() string {
 func (*ConsumeCredit) ProtoMessage() {}
 
 func (x *ConsumeCredit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[15]
+	mi := &file_quipu_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1901,7 +2126,7 @@ func (x *ConsumeCredit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCredit.ProtoReflect.Descriptor instead.
 func (*ConsumeCredit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ConsumeCredit) GetBytes() uint32 {
@@ -1929,7 +2154,7 @@ type AssignmentCommit struct {
 
 func (x *AssignmentCommit) Reset() {
 	*x = AssignmentCommit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[16]
+	mi := &file_quipu_v1_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1941,7 +2166,7 @@ func (x *AssignmentCommit) String() string {
 func (*AssignmentCommit) ProtoMessage() {}
 
 func (x *AssignmentCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[16]
+	mi := &file_quipu_v1_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1954,7 +2179,7 @@ func (x *AssignmentCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentCommit.ProtoReflect.Descriptor instead.
 func (*AssignmentCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{16}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *AssignmentCommit) GetAssignmentId() uint64 {
@@ -2003,7 +2228,7 @@ type ConsumeCommit struct {
 
 func (x *ConsumeCommit) Reset() {
 	*x = ConsumeCommit{}
-	mi := &file_quipu_v1_log_proto_msgTypes[17]
+	mi := &file_quipu_v1_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2015,7 +2240,7 @@ func (x *ConsumeCommit) String() string {
 func (*ConsumeCommit) ProtoMessage() {}
 
 func (x *ConsumeCommit) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[17]
+	mi := &file_quipu_v1_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2028,7 +2253,7 @@ func (x *ConsumeCommit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCommit.ProtoReflect.Descriptor instead.
 func (*ConsumeCommit) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{17}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ConsumeCommit) GetRequestId() uint64 {
@@ -2056,7 +2281,7 @@ type ConsumePause struct {
 
 func (x *ConsumePause) Reset() {
 	*x = ConsumePause{}
-	mi := &file_quipu_v1_log_proto_msgTypes[18]
+	mi := &file_quipu_v1_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2293,7 @@ func (x *ConsumePause) String() string {
 func (*ConsumePause) ProtoMessage() {}
 
 func (x *ConsumePause) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[18]
+	mi := &file_quipu_v1_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2306,7 @@ func (x *ConsumePause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumePause.ProtoReflect.Descriptor instead.
 func (*ConsumePause) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{18}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ConsumePause) GetAssignmentIds() []uint64 {
@@ -2102,7 +2327,7 @@ type ConsumeResume struct {
 
 func (x *ConsumeResume) Reset() {
 	*x = ConsumeResume{}
-	mi := &file_quipu_v1_log_proto_msgTypes[19]
+	mi := &file_quipu_v1_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2114,7 +2339,7 @@ func (x *ConsumeResume) String() string {
 func (*ConsumeResume) ProtoMessage() {}
 
 func (x *ConsumeResume) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[19]
+	mi := &file_quipu_v1_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2127,7 +2352,7 @@ func (x *ConsumeResume) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResume.ProtoReflect.Descriptor instead.
 func (*ConsumeResume) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{19}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ConsumeResume) GetAssignmentIds() []uint64 {
@@ -2148,7 +2373,7 @@ type ConsumeRevokeAck struct {
 
 func (x *ConsumeRevokeAck) Reset() {
 	*x = ConsumeRevokeAck{}
-	mi := &file_quipu_v1_log_proto_msgTypes[20]
+	mi := &file_quipu_v1_log_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2160,7 +2385,7 @@ func (x *ConsumeRevokeAck) String() string {
 func (*ConsumeRevokeAck) ProtoMessage() {}
 
 func (x *ConsumeRevokeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[20]
+	mi := &file_quipu_v1_log_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2173,7 +2398,7 @@ func (x *ConsumeRevokeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRevokeAck.ProtoReflect.Descriptor instead.
 func (*ConsumeRevokeAck) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{20}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ConsumeRevokeAck) GetAssignmentIds() []uint64 {
@@ -2193,7 +2418,7 @@ type ConsumeLeave struct {
 
 func (x *ConsumeLeave) Reset() {
 	*x = ConsumeLeave{}
-	mi := &file_quipu_v1_log_proto_msgTypes[21]
+	mi := &file_quipu_v1_log_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2205,7 +2430,7 @@ func (x *ConsumeLeave) String() string {
 func (*ConsumeLeave) ProtoMessage() {}
 
 func (x *ConsumeLeave) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[21]
+	mi := &file_quipu_v1_log_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2218,7 +2443,7 @@ func (x *ConsumeLeave) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeLeave.ProtoReflect.Descriptor instead.
 func (*ConsumeLeave) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{21}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{23}
 }
 
 // The next offsets of all assignments. The server sends this message if it has sent nothing else
@@ -2233,7 +2458,7 @@ type ConsumeHeartbeat struct {
 
 func (x *ConsumeHeartbeat) Reset() {
 	*x = ConsumeHeartbeat{}
-	mi := &file_quipu_v1_log_proto_msgTypes[22]
+	mi := &file_quipu_v1_log_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2245,7 +2470,7 @@ func (x *ConsumeHeartbeat) String() string {
 func (*ConsumeHeartbeat) ProtoMessage() {}
 
 func (x *ConsumeHeartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[22]
+	mi := &file_quipu_v1_log_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2258,7 +2483,7 @@ func (x *ConsumeHeartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeHeartbeat.ProtoReflect.Descriptor instead.
 func (*ConsumeHeartbeat) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{22}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ConsumeHeartbeat) GetPositions() []*AssignmentPosition {
@@ -2293,7 +2518,7 @@ type ConsumeRequest struct {
 
 func (x *ConsumeRequest) Reset() {
 	*x = ConsumeRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[23]
+	mi := &file_quipu_v1_log_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2305,7 +2530,7 @@ func (x *ConsumeRequest) String() string {
 func (*ConsumeRequest) ProtoMessage() {}
 
 func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[23]
+	mi := &file_quipu_v1_log_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2318,7 +2543,7 @@ func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
 func (*ConsumeRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{23}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ConsumeRequest) GetMessage() isConsumeRequest_Message {
@@ -2513,7 +2738,7 @@ type ConsumeJoined struct {
 
 func (x *ConsumeJoined) Reset() {
 	*x = ConsumeJoined{}
-	mi := &file_quipu_v1_log_proto_msgTypes[24]
+	mi := &file_quipu_v1_log_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2525,7 +2750,7 @@ func (x *ConsumeJoined) String() string {
 func (*ConsumeJoined) ProtoMessage() {}
 
 func (x *ConsumeJoined) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[24]
+	mi := &file_quipu_v1_log_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2538,7 +2763,7 @@ func (x *ConsumeJoined) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeJoined.ProtoReflect.Descriptor instead.
 func (*ConsumeJoined) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{24}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ConsumeJoined) GetGroupId() string {
@@ -2611,7 +2836,7 @@ type Assignment struct {
 
 func (x *Assignment) Reset() {
 	*x = Assignment{}
-	mi := &file_quipu_v1_log_proto_msgTypes[25]
+	mi := &file_quipu_v1_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2623,7 +2848,7 @@ func (x *Assignment) String() string {
 func (*Assignment) ProtoMessage() {}
 
 func (x *Assignment) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[25]
+	mi := &file_quipu_v1_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2636,7 +2861,7 @@ func (x *Assignment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assignment.ProtoReflect.Descriptor instead.
 func (*Assignment) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{25}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Assignment) GetAssignmentId() uint64 {
@@ -2727,14 +2952,16 @@ func (x *Assignment) GetReadingSinceMs() uint64 {
 type ConsumeAssigned struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new assignments.
-	Assignments   []*Assignment `protobuf:"bytes,1,rep,name=assignments,proto3" json:"assignments,omitempty"`
+	Assignments []*Assignment `protobuf:"bytes,1,rep,name=assignments,proto3" json:"assignments,omitempty"`
+	// Says that a time in `assign` may have meant another clock. Show it to the user. Optional.
+	Warning       string `protobuf:"bytes,2,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConsumeAssigned) Reset() {
 	*x = ConsumeAssigned{}
-	mi := &file_quipu_v1_log_proto_msgTypes[26]
+	mi := &file_quipu_v1_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2746,7 +2973,7 @@ func (x *ConsumeAssigned) String() string {
 func (*ConsumeAssigned) ProtoMessage() {}
 
 func (x *ConsumeAssigned) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[26]
+	mi := &file_quipu_v1_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2759,7 +2986,7 @@ func (x *ConsumeAssigned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeAssigned.ProtoReflect.Descriptor instead.
 func (*ConsumeAssigned) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{26}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ConsumeAssigned) GetAssignments() []*Assignment {
@@ -2767,6 +2994,13 @@ func (x *ConsumeAssigned) GetAssignments() []*Assignment {
 		return x.Assignments
 	}
 	return nil
+}
+
+func (x *ConsumeAssigned) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
 }
 
 // Partitions are being reassigned to other members. The server stops sending their records, and
@@ -2783,7 +3017,7 @@ type ConsumeRevoke struct {
 
 func (x *ConsumeRevoke) Reset() {
 	*x = ConsumeRevoke{}
-	mi := &file_quipu_v1_log_proto_msgTypes[27]
+	mi := &file_quipu_v1_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +3029,7 @@ func (x *ConsumeRevoke) String() string {
 func (*ConsumeRevoke) ProtoMessage() {}
 
 func (x *ConsumeRevoke) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[27]
+	mi := &file_quipu_v1_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +3042,7 @@ func (x *ConsumeRevoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRevoke.ProtoReflect.Descriptor instead.
 func (*ConsumeRevoke) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{27}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ConsumeRevoke) GetAssignmentIds() []uint64 {
@@ -2838,7 +3072,7 @@ type ConsumeLost struct {
 
 func (x *ConsumeLost) Reset() {
 	*x = ConsumeLost{}
-	mi := &file_quipu_v1_log_proto_msgTypes[28]
+	mi := &file_quipu_v1_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2850,7 +3084,7 @@ func (x *ConsumeLost) String() string {
 func (*ConsumeLost) ProtoMessage() {}
 
 func (x *ConsumeLost) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[28]
+	mi := &file_quipu_v1_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2863,7 +3097,7 @@ func (x *ConsumeLost) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeLost.ProtoReflect.Descriptor instead.
 func (*ConsumeLost) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{28}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ConsumeLost) GetAssignmentIds() []uint64 {
@@ -2907,7 +3141,7 @@ type ConsumeData struct {
 
 func (x *ConsumeData) Reset() {
 	*x = ConsumeData{}
-	mi := &file_quipu_v1_log_proto_msgTypes[29]
+	mi := &file_quipu_v1_log_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2919,7 +3153,7 @@ func (x *ConsumeData) String() string {
 func (*ConsumeData) ProtoMessage() {}
 
 func (x *ConsumeData) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[29]
+	mi := &file_quipu_v1_log_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2932,7 +3166,7 @@ func (x *ConsumeData) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeData.ProtoReflect.Descriptor instead.
 func (*ConsumeData) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{29}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ConsumeData) GetAssignmentId() uint64 {
@@ -3014,7 +3248,7 @@ type ConsumeGap struct {
 
 func (x *ConsumeGap) Reset() {
 	*x = ConsumeGap{}
-	mi := &file_quipu_v1_log_proto_msgTypes[30]
+	mi := &file_quipu_v1_log_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3026,7 +3260,7 @@ func (x *ConsumeGap) String() string {
 func (*ConsumeGap) ProtoMessage() {}
 
 func (x *ConsumeGap) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[30]
+	mi := &file_quipu_v1_log_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3039,7 +3273,7 @@ func (x *ConsumeGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeGap.ProtoReflect.Descriptor instead.
 func (*ConsumeGap) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{30}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ConsumeGap) GetAssignmentId() uint64 {
@@ -3095,7 +3329,7 @@ type AssignmentCommitOutcome struct {
 
 func (x *AssignmentCommitOutcome) Reset() {
 	*x = AssignmentCommitOutcome{}
-	mi := &file_quipu_v1_log_proto_msgTypes[31]
+	mi := &file_quipu_v1_log_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3107,7 +3341,7 @@ func (x *AssignmentCommitOutcome) String() string {
 func (*AssignmentCommitOutcome) ProtoMessage() {}
 
 func (x *AssignmentCommitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[31]
+	mi := &file_quipu_v1_log_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3120,7 +3354,7 @@ func (x *AssignmentCommitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentCommitOutcome.ProtoReflect.Descriptor instead.
 func (*AssignmentCommitOutcome) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{31}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AssignmentCommitOutcome) GetAssignmentId() uint64 {
@@ -3187,7 +3421,7 @@ type ConsumeCommitted struct {
 
 func (x *ConsumeCommitted) Reset() {
 	*x = ConsumeCommitted{}
-	mi := &file_quipu_v1_log_proto_msgTypes[32]
+	mi := &file_quipu_v1_log_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3199,7 +3433,7 @@ func (x *ConsumeCommitted) String() string {
 func (*ConsumeCommitted) ProtoMessage() {}
 
 func (x *ConsumeCommitted) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[32]
+	mi := &file_quipu_v1_log_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3212,7 +3446,7 @@ func (x *ConsumeCommitted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeCommitted.ProtoReflect.Descriptor instead.
 func (*ConsumeCommitted) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{32}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ConsumeCommitted) GetRequestId() uint64 {
@@ -3246,7 +3480,7 @@ type AssignmentPosition struct {
 
 func (x *AssignmentPosition) Reset() {
 	*x = AssignmentPosition{}
-	mi := &file_quipu_v1_log_proto_msgTypes[33]
+	mi := &file_quipu_v1_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3258,7 +3492,7 @@ func (x *AssignmentPosition) String() string {
 func (*AssignmentPosition) ProtoMessage() {}
 
 func (x *AssignmentPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[33]
+	mi := &file_quipu_v1_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3271,7 +3505,7 @@ func (x *AssignmentPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignmentPosition.ProtoReflect.Descriptor instead.
 func (*AssignmentPosition) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{33}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AssignmentPosition) GetAssignmentId() uint64 {
@@ -3324,7 +3558,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[34]
+	mi := &file_quipu_v1_log_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3336,7 +3570,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[34]
+	mi := &file_quipu_v1_log_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3349,7 +3583,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{34}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ConsumeResponse) GetMessage() isConsumeResponse_Message {
@@ -3508,7 +3742,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[35]
+	mi := &file_quipu_v1_log_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3520,7 +3754,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[35]
+	mi := &file_quipu_v1_log_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3533,7 +3767,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{35}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -3596,7 +3830,7 @@ type PartitionOffset struct {
 
 func (x *PartitionOffset) Reset() {
 	*x = PartitionOffset{}
-	mi := &file_quipu_v1_log_proto_msgTypes[36]
+	mi := &file_quipu_v1_log_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3608,7 +3842,7 @@ func (x *PartitionOffset) String() string {
 func (*PartitionOffset) ProtoMessage() {}
 
 func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[36]
+	mi := &file_quipu_v1_log_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3621,7 +3855,7 @@ func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffset.ProtoReflect.Descriptor instead.
 func (*PartitionOffset) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{36}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PartitionOffset) GetPartition() uint32 {
@@ -3700,14 +3934,16 @@ type ListOffsetsResponse struct {
 	// The id of the topic.
 	TopicId string `protobuf:"bytes,1,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
 	// The offsets of each partition.
-	Offsets       []*PartitionOffset `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	Offsets []*PartitionOffset `protobuf:"bytes,2,rep,name=offsets,proto3" json:"offsets,omitempty"`
+	// See ConsumeAssigned.warning.
+	Warning       string `protobuf:"bytes,3,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[37]
+	mi := &file_quipu_v1_log_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3719,7 +3955,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[37]
+	mi := &file_quipu_v1_log_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3732,7 +3968,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{37}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListOffsetsResponse) GetTopicId() string {
@@ -3747,6 +3983,13 @@ func (x *ListOffsetsResponse) GetOffsets() []*PartitionOffset {
 		return x.Offsets
 	}
 	return nil
+}
+
+func (x *ListOffsetsResponse) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
 }
 
 // Request of InitProducer. Empty for a new producer id.
@@ -3767,7 +4010,7 @@ type InitProducerRequest struct {
 
 func (x *InitProducerRequest) Reset() {
 	*x = InitProducerRequest{}
-	mi := &file_quipu_v1_log_proto_msgTypes[38]
+	mi := &file_quipu_v1_log_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3779,7 +4022,7 @@ func (x *InitProducerRequest) String() string {
 func (*InitProducerRequest) ProtoMessage() {}
 
 func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[38]
+	mi := &file_quipu_v1_log_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3792,7 +4035,7 @@ func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerRequest.ProtoReflect.Descriptor instead.
 func (*InitProducerRequest) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{38}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *InitProducerRequest) GetTopic() string {
@@ -3846,7 +4089,7 @@ type InitProducerResponse struct {
 
 func (x *InitProducerResponse) Reset() {
 	*x = InitProducerResponse{}
-	mi := &file_quipu_v1_log_proto_msgTypes[39]
+	mi := &file_quipu_v1_log_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3858,7 +4101,7 @@ func (x *InitProducerResponse) String() string {
 func (*InitProducerResponse) ProtoMessage() {}
 
 func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quipu_v1_log_proto_msgTypes[39]
+	mi := &file_quipu_v1_log_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3871,7 +4114,7 @@ func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerResponse.ProtoReflect.Descriptor instead.
 func (*InitProducerResponse) Descriptor() ([]byte, []int) {
-	return file_quipu_v1_log_proto_rawDescGZIP(), []int{39}
+	return file_quipu_v1_log_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *InitProducerResponse) GetTopicId() string {
@@ -3980,16 +4223,19 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\bproduced\x18\x02 \x01(\v2\x19.quipu.v1.ProduceResponseH\x00R\bproduced\x12-\n" +
 	"\x05error\x18\x03 \x01(\v2\x15.quipu.v1.ErrorDetailH\x00R\x05error\x12\x1c\n" +
 	"\tthrottled\x18\x04 \x01(\bR\tthrottledB\t\n" +
-	"\aoutcome\"\xe4\x01\n" +
+	"\aoutcome\"\xdf\x02\n" +
 	"\n" +
 	"OffsetSpec\x123\n" +
 	"\bboundary\x18\x01 \x01(\x0e2\x15.quipu.v1.LogBoundaryH\x00R\bboundary\x12\x18\n" +
 	"\x06offset\x18\x02 \x01(\x04H\x00R\x06offset\x12\x19\n" +
 	"\atime_ms\x18\x03 \x01(\x03H\x00R\x06timeMs\x12\x16\n" +
 	"\x05group\x18\x04 \x01(\tH\x00R\x05group\x12 \n" +
-	"\vend_time_ms\x18\x06 \x01(\x03H\x00R\tendTimeMs\x12*\n" +
+	"\vend_time_ms\x18\x06 \x01(\x03H\x00R\tendTimeMs\x12&\n" +
+	"\x0eappend_time_ms\x18\a \x01(\x03H\x00R\fappendTimeMs\x12$\n" +
+	"\revent_time_ms\x18\b \x01(\x03H\x00R\veventTimeMs\x12+\n" +
+	"\x11end_event_time_ms\x18\t \x01(\x03H\x00R\x0eendEventTimeMs\x12*\n" +
 	"\x11allow_future_time\x18\x05 \x01(\bR\x0fallowFutureTimeB\x06\n" +
-	"\x04spec\"\xe7\x02\n" +
+	"\x04spec\"\xae\x03\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x1c\n" +
@@ -4003,8 +4249,11 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"end_offset\x18\b \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12%\n" +
 	"\x0estored_batches\x18\t \x01(\bR\rstoredBatches\x128\n" +
 	"\x0faccepted_codecs\x18\n" +
-	" \x03(\x0e2\x0f.quipu.v1.CodecR\x0eacceptedCodecsB\r\n" +
-	"\v_end_offset\"\xbd\x02\n" +
+	" \x03(\x0e2\x0f.quipu.v1.CodecR\x0eacceptedCodecs\x12\x15\n" +
+	"\x03key\x18\v \x01(\fH\x01R\x03key\x88\x01\x01\x12&\n" +
+	"\x0fneeds_only_last\x18\f \x01(\bR\rneedsOnlyLastB\r\n" +
+	"\v_end_offsetB\x06\n" +
+	"\x04_key\"\xe2\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x120\n" +
 	"\arecords\x18\x06 \x03(\v2\x16.quipu.v1.StoredRecordR\arecords\x12/\n" +
@@ -4014,7 +4263,16 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x0ehigh_watermark\x18\x04 \x01(\x04R\rhighWatermark\x12(\n" +
 	"\x10log_start_offset\x18\x05 \x01(\x04R\x0elogStartOffset\x12\x17\n" +
 	"\ais_skip\x18\a \x01(\bR\x06isSkip\x12#\n" +
-	"\rcompacted_end\x18\b \x01(\x04R\fcompactedEnd\"\x88\x01\n" +
+	"\rcompacted_end\x18\b \x01(\x04R\fcompactedEnd\x12#\n" +
+	"\rscanned_bytes\x18\t \x01(\x04R\fscannedBytes\"f\n" +
+	"\x12FetchLatestRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12(\n" +
+	"\x10in_key_partition\x18\x03 \x01(\bR\x0einKeyPartition\"\x93\x01\n" +
+	"\x13FetchLatestResponse\x12.\n" +
+	"\x06record\x18\x01 \x01(\v2\x16.quipu.v1.StoredRecordR\x06record\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x12.\n" +
+	"\bposition\x18\x03 \x01(\v2\x12.quipu.v1.PositionR\bposition\"\x88\x01\n" +
 	"\x0ePartitionStart\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.quipu.v1.OffsetSpecR\x05start\x12&\n" +
@@ -4044,7 +4302,7 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vnext_offset\x18\x04 \x01(\x04R\n" +
-	"nextOffset\"\xe6\x03\n" +
+	"nextOffset\"\x90\x04\n" +
 	"\rConsumeAssign\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x128\n" +
@@ -4060,7 +4318,8 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	" \x01(\bR\n" +
 	"decompress\x128\n" +
 	"\x0faccepted_codecs\x18\x0e \x03(\x0e2\x0f.quipu.v1.CodecR\x0eacceptedCodecs\x12\x15\n" +
-	"\x03key\x18\v \x01(\fH\x00R\x03key\x88\x01\x01\x12.\n" +
+	"\x03key\x18\v \x01(\fH\x00R\x03key\x88\x01\x01\x12(\n" +
+	"\x10in_key_partition\x18\x0f \x01(\bR\x0einKeyPartition\x12.\n" +
 	"\bposition\x18\f \x01(\v2\x12.quipu.v1.PositionR\bposition\x12\x1d\n" +
 	"\n" +
 	"allow_gaps\x18\r \x01(\bR\tallowGapsB\x06\n" +
@@ -4131,9 +4390,10 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\n" +
 	"end_offset\x18\v \x01(\x04H\x00R\tendOffset\x88\x01\x01\x12(\n" +
 	"\x10reading_since_ms\x18\r \x01(\x04R\x0ereadingSinceMsB\r\n" +
-	"\v_end_offsetJ\x04\b\f\x10\r\"I\n" +
+	"\v_end_offsetJ\x04\b\f\x10\r\"c\n" +
 	"\x0fConsumeAssigned\x126\n" +
-	"\vassignments\x18\x01 \x03(\v2\x14.quipu.v1.AssignmentR\vassignments\"W\n" +
+	"\vassignments\x18\x01 \x03(\v2\x14.quipu.v1.AssignmentR\vassignments\x12\x18\n" +
+	"\awarning\x18\x02 \x01(\tR\awarning\"W\n" +
 	"\rConsumeRevoke\x12%\n" +
 	"\x0eassignment_ids\x18\x01 \x03(\x04R\rassignmentIds\x12\x1f\n" +
 	"\vdeadline_ms\x18\x02 \x01(\rR\n" +
@@ -4204,10 +4464,11 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x19tombstones_deleted_before\x18\b \x01(\x04R\x17tombstonesDeletedBefore\x12+\n" +
 	"\x12event_time_lead_ms\x18\t \x01(\x04R\x0feventTimeLeadMs\x12,\n" +
 	"\x12local_start_offset\x18\n" +
-	" \x01(\x04R\x10localStartOffset\"e\n" +
+	" \x01(\x04R\x10localStartOffset\"\x7f\n" +
 	"\x13ListOffsetsResponse\x12\x19\n" +
 	"\btopic_id\x18\x01 \x01(\tR\atopicId\x123\n" +
-	"\aoffsets\x18\x02 \x03(\v2\x19.quipu.v1.PartitionOffsetR\aoffsets\"\x85\x01\n" +
+	"\aoffsets\x18\x02 \x03(\v2\x19.quipu.v1.PartitionOffsetR\aoffsets\x12\x18\n" +
+	"\awarning\x18\x03 \x01(\tR\awarning\"\x85\x01\n" +
 	"\x13InitProducerRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x1c\n" +
@@ -4247,12 +4508,14 @@ const file_quipu_v1_log_proto_rawDesc = "" +
 	"\x11LOST_REASON_RESET\x10\x01\x12\x17\n" +
 	"\x13LOST_REASON_TIMEOUT\x10\x02\x12\x1d\n" +
 	"\x19LOST_REASON_TOPIC_DELETED\x10\x03\x12\x1a\n" +
-	"\x16LOST_REASON_REASSIGNED\x10\x042\x99\x05\n" +
+	"\x16LOST_REASON_REASSIGNED\x10\x042\xf5\x05\n" +
 	"\n" +
 	"LogService\x12^\n" +
 	"\aProduce\x12\x18.quipu.v1.ProduceRequest\x1a\x19.quipu.v1.ProduceResponse\"\x1e\x9a\xb7\x18\x1a\x12\x05topic:\x11kafka transaction\x12\x8c\x01\n" +
 	"\rProduceStream\x12\x1e.quipu.v1.ProduceStreamRequest\x1a\x1f.quipu.v1.ProduceStreamResponse\"6\x9a\xb7\x182\x12\rproduce.topic:!produce.kafka produce.transaction(\x010\x01\x12H\n" +
 	"\x05Fetch\x12\x16.quipu.v1.FetchRequest\x1a\x17.quipu.v1.FetchResponse\"\x0e\x9a\xb7\x18\a\n" +
+	"\x05topic\x90\x02\x01\x12Z\n" +
+	"\vFetchLatest\x12\x1c.quipu.v1.FetchLatestRequest\x1a\x1d.quipu.v1.FetchLatestResponse\"\x0e\x9a\xb7\x18\a\n" +
 	"\x05topic\x90\x02\x01\x12\x8b\x01\n" +
 	"\aConsume\x12\x18.quipu.v1.ConsumeRequest\x1a\x19.quipu.v1.ConsumeResponse\"G\x9a\xb7\x18C\n" +
 	"5assign.topic names(join.topics) topics_of(join.group)\"\n" +
@@ -4275,7 +4538,7 @@ func file_quipu_v1_log_proto_rawDescGZIP() []byte {
 }
 
 var file_quipu_v1_log_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_quipu_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
+var file_quipu_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_quipu_v1_log_proto_goTypes = []any{
 	(Acks)(0),                       // 0: quipu.v1.Acks
 	(Durability)(0),                 // 1: quipu.v1.Durability
@@ -4292,116 +4555,122 @@ var file_quipu_v1_log_proto_goTypes = []any{
 	(*OffsetSpec)(nil),              // 12: quipu.v1.OffsetSpec
 	(*FetchRequest)(nil),            // 13: quipu.v1.FetchRequest
 	(*FetchResponse)(nil),           // 14: quipu.v1.FetchResponse
-	(*PartitionStart)(nil),          // 15: quipu.v1.PartitionStart
-	(*ConsumeJoin)(nil),             // 16: quipu.v1.ConsumeJoin
-	(*ResumePosition)(nil),          // 17: quipu.v1.ResumePosition
-	(*ConsumeAssign)(nil),           // 18: quipu.v1.ConsumeAssign
-	(*ConsumeStart)(nil),            // 19: quipu.v1.ConsumeStart
-	(*ConsumeCredit)(nil),           // 20: quipu.v1.ConsumeCredit
-	(*AssignmentCommit)(nil),        // 21: quipu.v1.AssignmentCommit
-	(*ConsumeCommit)(nil),           // 22: quipu.v1.ConsumeCommit
-	(*ConsumePause)(nil),            // 23: quipu.v1.ConsumePause
-	(*ConsumeResume)(nil),           // 24: quipu.v1.ConsumeResume
-	(*ConsumeRevokeAck)(nil),        // 25: quipu.v1.ConsumeRevokeAck
-	(*ConsumeLeave)(nil),            // 26: quipu.v1.ConsumeLeave
-	(*ConsumeHeartbeat)(nil),        // 27: quipu.v1.ConsumeHeartbeat
-	(*ConsumeRequest)(nil),          // 28: quipu.v1.ConsumeRequest
-	(*ConsumeJoined)(nil),           // 29: quipu.v1.ConsumeJoined
-	(*Assignment)(nil),              // 30: quipu.v1.Assignment
-	(*ConsumeAssigned)(nil),         // 31: quipu.v1.ConsumeAssigned
-	(*ConsumeRevoke)(nil),           // 32: quipu.v1.ConsumeRevoke
-	(*ConsumeLost)(nil),             // 33: quipu.v1.ConsumeLost
-	(*ConsumeData)(nil),             // 34: quipu.v1.ConsumeData
-	(*ConsumeGap)(nil),              // 35: quipu.v1.ConsumeGap
-	(*AssignmentCommitOutcome)(nil), // 36: quipu.v1.AssignmentCommitOutcome
-	(*ConsumeCommitted)(nil),        // 37: quipu.v1.ConsumeCommitted
-	(*AssignmentPosition)(nil),      // 38: quipu.v1.AssignmentPosition
-	(*ConsumeResponse)(nil),         // 39: quipu.v1.ConsumeResponse
-	(*ListOffsetsRequest)(nil),      // 40: quipu.v1.ListOffsetsRequest
-	(*PartitionOffset)(nil),         // 41: quipu.v1.PartitionOffset
-	(*ListOffsetsResponse)(nil),     // 42: quipu.v1.ListOffsetsResponse
-	(*InitProducerRequest)(nil),     // 43: quipu.v1.InitProducerRequest
-	(*InitProducerResponse)(nil),    // 44: quipu.v1.InitProducerResponse
-	nil,                             // 45: quipu.v1.Position.OffsetsEntry
-	(*RecordBatch)(nil),             // 46: quipu.v1.RecordBatch
-	(*ErrorDetail)(nil),             // 47: quipu.v1.ErrorDetail
-	(Codec)(0),                      // 48: quipu.v1.Codec
-	(*StoredRecord)(nil),            // 49: quipu.v1.StoredRecord
-	(*StoredBatch)(nil),             // 50: quipu.v1.StoredBatch
-	(*OffsetRange)(nil),             // 51: quipu.v1.OffsetRange
+	(*FetchLatestRequest)(nil),      // 15: quipu.v1.FetchLatestRequest
+	(*FetchLatestResponse)(nil),     // 16: quipu.v1.FetchLatestResponse
+	(*PartitionStart)(nil),          // 17: quipu.v1.PartitionStart
+	(*ConsumeJoin)(nil),             // 18: quipu.v1.ConsumeJoin
+	(*ResumePosition)(nil),          // 19: quipu.v1.ResumePosition
+	(*ConsumeAssign)(nil),           // 20: quipu.v1.ConsumeAssign
+	(*ConsumeStart)(nil),            // 21: quipu.v1.ConsumeStart
+	(*ConsumeCredit)(nil),           // 22: quipu.v1.ConsumeCredit
+	(*AssignmentCommit)(nil),        // 23: quipu.v1.AssignmentCommit
+	(*ConsumeCommit)(nil),           // 24: quipu.v1.ConsumeCommit
+	(*ConsumePause)(nil),            // 25: quipu.v1.ConsumePause
+	(*ConsumeResume)(nil),           // 26: quipu.v1.ConsumeResume
+	(*ConsumeRevokeAck)(nil),        // 27: quipu.v1.ConsumeRevokeAck
+	(*ConsumeLeave)(nil),            // 28: quipu.v1.ConsumeLeave
+	(*ConsumeHeartbeat)(nil),        // 29: quipu.v1.ConsumeHeartbeat
+	(*ConsumeRequest)(nil),          // 30: quipu.v1.ConsumeRequest
+	(*ConsumeJoined)(nil),           // 31: quipu.v1.ConsumeJoined
+	(*Assignment)(nil),              // 32: quipu.v1.Assignment
+	(*ConsumeAssigned)(nil),         // 33: quipu.v1.ConsumeAssigned
+	(*ConsumeRevoke)(nil),           // 34: quipu.v1.ConsumeRevoke
+	(*ConsumeLost)(nil),             // 35: quipu.v1.ConsumeLost
+	(*ConsumeData)(nil),             // 36: quipu.v1.ConsumeData
+	(*ConsumeGap)(nil),              // 37: quipu.v1.ConsumeGap
+	(*AssignmentCommitOutcome)(nil), // 38: quipu.v1.AssignmentCommitOutcome
+	(*ConsumeCommitted)(nil),        // 39: quipu.v1.ConsumeCommitted
+	(*AssignmentPosition)(nil),      // 40: quipu.v1.AssignmentPosition
+	(*ConsumeResponse)(nil),         // 41: quipu.v1.ConsumeResponse
+	(*ListOffsetsRequest)(nil),      // 42: quipu.v1.ListOffsetsRequest
+	(*PartitionOffset)(nil),         // 43: quipu.v1.PartitionOffset
+	(*ListOffsetsResponse)(nil),     // 44: quipu.v1.ListOffsetsResponse
+	(*InitProducerRequest)(nil),     // 45: quipu.v1.InitProducerRequest
+	(*InitProducerResponse)(nil),    // 46: quipu.v1.InitProducerResponse
+	nil,                             // 47: quipu.v1.Position.OffsetsEntry
+	(*RecordBatch)(nil),             // 48: quipu.v1.RecordBatch
+	(*ErrorDetail)(nil),             // 49: quipu.v1.ErrorDetail
+	(Codec)(0),                      // 50: quipu.v1.Codec
+	(*StoredRecord)(nil),            // 51: quipu.v1.StoredRecord
+	(*StoredBatch)(nil),             // 52: quipu.v1.StoredBatch
+	(*OffsetRange)(nil),             // 53: quipu.v1.OffsetRange
 }
 var file_quipu_v1_log_proto_depIdxs = []int32{
-	46, // 0: quipu.v1.ProduceRequest.batch:type_name -> quipu.v1.RecordBatch
+	48, // 0: quipu.v1.ProduceRequest.batch:type_name -> quipu.v1.RecordBatch
 	0,  // 1: quipu.v1.ProduceRequest.acks:type_name -> quipu.v1.Acks
 	5,  // 2: quipu.v1.ProduceRequest.producer:type_name -> quipu.v1.ProducerSequence
 	2,  // 3: quipu.v1.ProduceRequest.kafka:type_name -> quipu.v1.KafkaBatch
 	7,  // 4: quipu.v1.ProduceRequest.unchanged_since:type_name -> quipu.v1.Position
-	45, // 5: quipu.v1.Position.offsets:type_name -> quipu.v1.Position.OffsetsEntry
+	47, // 5: quipu.v1.Position.offsets:type_name -> quipu.v1.Position.OffsetsEntry
 	1,  // 6: quipu.v1.ProduceResponse.durability:type_name -> quipu.v1.Durability
 	9,  // 7: quipu.v1.ProduceResponse.positions:type_name -> quipu.v1.RecordPosition
 	6,  // 8: quipu.v1.ProduceStreamRequest.produce:type_name -> quipu.v1.ProduceRequest
 	8,  // 9: quipu.v1.ProduceStreamResponse.produced:type_name -> quipu.v1.ProduceResponse
-	47, // 10: quipu.v1.ProduceStreamResponse.error:type_name -> quipu.v1.ErrorDetail
+	49, // 10: quipu.v1.ProduceStreamResponse.error:type_name -> quipu.v1.ErrorDetail
 	3,  // 11: quipu.v1.OffsetSpec.boundary:type_name -> quipu.v1.LogBoundary
-	48, // 12: quipu.v1.FetchRequest.accepted_codecs:type_name -> quipu.v1.Codec
-	49, // 13: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
-	50, // 14: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
-	12, // 15: quipu.v1.PartitionStart.start:type_name -> quipu.v1.OffsetSpec
-	12, // 16: quipu.v1.PartitionStart.end:type_name -> quipu.v1.OffsetSpec
-	17, // 17: quipu.v1.ConsumeJoin.positions:type_name -> quipu.v1.ResumePosition
-	12, // 18: quipu.v1.ConsumeJoin.start:type_name -> quipu.v1.OffsetSpec
-	48, // 19: quipu.v1.ConsumeJoin.accepted_codecs:type_name -> quipu.v1.Codec
-	15, // 20: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
-	12, // 21: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
-	12, // 22: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
-	48, // 23: quipu.v1.ConsumeAssign.accepted_codecs:type_name -> quipu.v1.Codec
-	7,  // 24: quipu.v1.ConsumeAssign.position:type_name -> quipu.v1.Position
-	21, // 25: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
-	38, // 26: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
-	16, // 27: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
-	18, // 28: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
-	20, // 29: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
-	22, // 30: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
-	23, // 31: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
-	24, // 32: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
-	25, // 33: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
-	27, // 34: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	26, // 35: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
-	19, // 36: quipu.v1.ConsumeRequest.start:type_name -> quipu.v1.ConsumeStart
-	30, // 37: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
-	4,  // 38: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
-	49, // 39: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
-	50, // 40: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
-	47, // 41: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
-	36, // 42: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
-	29, // 43: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
-	31, // 44: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
-	32, // 45: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
-	33, // 46: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
-	34, // 47: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
-	35, // 48: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
-	37, // 49: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
-	27, // 50: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
-	12, // 51: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
-	51, // 52: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
-	41, // 53: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
-	6,  // 54: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
-	10, // 55: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
-	13, // 56: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
-	28, // 57: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
-	40, // 58: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
-	43, // 59: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
-	8,  // 60: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
-	11, // 61: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
-	14, // 62: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
-	39, // 63: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
-	42, // 64: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
-	44, // 65: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
-	60, // [60:66] is the sub-list for method output_type
-	54, // [54:60] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	50, // 12: quipu.v1.FetchRequest.accepted_codecs:type_name -> quipu.v1.Codec
+	51, // 13: quipu.v1.FetchResponse.records:type_name -> quipu.v1.StoredRecord
+	52, // 14: quipu.v1.FetchResponse.batches:type_name -> quipu.v1.StoredBatch
+	51, // 15: quipu.v1.FetchLatestResponse.record:type_name -> quipu.v1.StoredRecord
+	7,  // 16: quipu.v1.FetchLatestResponse.position:type_name -> quipu.v1.Position
+	12, // 17: quipu.v1.PartitionStart.start:type_name -> quipu.v1.OffsetSpec
+	12, // 18: quipu.v1.PartitionStart.end:type_name -> quipu.v1.OffsetSpec
+	19, // 19: quipu.v1.ConsumeJoin.positions:type_name -> quipu.v1.ResumePosition
+	12, // 20: quipu.v1.ConsumeJoin.start:type_name -> quipu.v1.OffsetSpec
+	50, // 21: quipu.v1.ConsumeJoin.accepted_codecs:type_name -> quipu.v1.Codec
+	17, // 22: quipu.v1.ConsumeAssign.partitions:type_name -> quipu.v1.PartitionStart
+	12, // 23: quipu.v1.ConsumeAssign.start:type_name -> quipu.v1.OffsetSpec
+	12, // 24: quipu.v1.ConsumeAssign.end:type_name -> quipu.v1.OffsetSpec
+	50, // 25: quipu.v1.ConsumeAssign.accepted_codecs:type_name -> quipu.v1.Codec
+	7,  // 26: quipu.v1.ConsumeAssign.position:type_name -> quipu.v1.Position
+	23, // 27: quipu.v1.ConsumeCommit.offsets:type_name -> quipu.v1.AssignmentCommit
+	40, // 28: quipu.v1.ConsumeHeartbeat.positions:type_name -> quipu.v1.AssignmentPosition
+	18, // 29: quipu.v1.ConsumeRequest.join:type_name -> quipu.v1.ConsumeJoin
+	20, // 30: quipu.v1.ConsumeRequest.assign:type_name -> quipu.v1.ConsumeAssign
+	22, // 31: quipu.v1.ConsumeRequest.credit:type_name -> quipu.v1.ConsumeCredit
+	24, // 32: quipu.v1.ConsumeRequest.commit:type_name -> quipu.v1.ConsumeCommit
+	25, // 33: quipu.v1.ConsumeRequest.pause:type_name -> quipu.v1.ConsumePause
+	26, // 34: quipu.v1.ConsumeRequest.resume:type_name -> quipu.v1.ConsumeResume
+	27, // 35: quipu.v1.ConsumeRequest.revoke_ack:type_name -> quipu.v1.ConsumeRevokeAck
+	29, // 36: quipu.v1.ConsumeRequest.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	28, // 37: quipu.v1.ConsumeRequest.leave:type_name -> quipu.v1.ConsumeLeave
+	21, // 38: quipu.v1.ConsumeRequest.start:type_name -> quipu.v1.ConsumeStart
+	32, // 39: quipu.v1.ConsumeAssigned.assignments:type_name -> quipu.v1.Assignment
+	4,  // 40: quipu.v1.ConsumeLost.reason:type_name -> quipu.v1.LostReason
+	51, // 41: quipu.v1.ConsumeData.records:type_name -> quipu.v1.StoredRecord
+	52, // 42: quipu.v1.ConsumeData.batches:type_name -> quipu.v1.StoredBatch
+	49, // 43: quipu.v1.AssignmentCommitOutcome.error:type_name -> quipu.v1.ErrorDetail
+	38, // 44: quipu.v1.ConsumeCommitted.outcomes:type_name -> quipu.v1.AssignmentCommitOutcome
+	31, // 45: quipu.v1.ConsumeResponse.joined:type_name -> quipu.v1.ConsumeJoined
+	33, // 46: quipu.v1.ConsumeResponse.assigned:type_name -> quipu.v1.ConsumeAssigned
+	34, // 47: quipu.v1.ConsumeResponse.revoke:type_name -> quipu.v1.ConsumeRevoke
+	35, // 48: quipu.v1.ConsumeResponse.lost:type_name -> quipu.v1.ConsumeLost
+	36, // 49: quipu.v1.ConsumeResponse.data:type_name -> quipu.v1.ConsumeData
+	37, // 50: quipu.v1.ConsumeResponse.gap:type_name -> quipu.v1.ConsumeGap
+	39, // 51: quipu.v1.ConsumeResponse.committed:type_name -> quipu.v1.ConsumeCommitted
+	29, // 52: quipu.v1.ConsumeResponse.heartbeat:type_name -> quipu.v1.ConsumeHeartbeat
+	12, // 53: quipu.v1.ListOffsetsRequest.spec:type_name -> quipu.v1.OffsetSpec
+	53, // 54: quipu.v1.PartitionOffset.skips:type_name -> quipu.v1.OffsetRange
+	43, // 55: quipu.v1.ListOffsetsResponse.offsets:type_name -> quipu.v1.PartitionOffset
+	6,  // 56: quipu.v1.LogService.Produce:input_type -> quipu.v1.ProduceRequest
+	10, // 57: quipu.v1.LogService.ProduceStream:input_type -> quipu.v1.ProduceStreamRequest
+	13, // 58: quipu.v1.LogService.Fetch:input_type -> quipu.v1.FetchRequest
+	15, // 59: quipu.v1.LogService.FetchLatest:input_type -> quipu.v1.FetchLatestRequest
+	30, // 60: quipu.v1.LogService.Consume:input_type -> quipu.v1.ConsumeRequest
+	42, // 61: quipu.v1.LogService.ListOffsets:input_type -> quipu.v1.ListOffsetsRequest
+	45, // 62: quipu.v1.LogService.InitProducer:input_type -> quipu.v1.InitProducerRequest
+	8,  // 63: quipu.v1.LogService.Produce:output_type -> quipu.v1.ProduceResponse
+	11, // 64: quipu.v1.LogService.ProduceStream:output_type -> quipu.v1.ProduceStreamResponse
+	14, // 65: quipu.v1.LogService.Fetch:output_type -> quipu.v1.FetchResponse
+	16, // 66: quipu.v1.LogService.FetchLatest:output_type -> quipu.v1.FetchLatestResponse
+	41, // 67: quipu.v1.LogService.Consume:output_type -> quipu.v1.ConsumeResponse
+	44, // 68: quipu.v1.LogService.ListOffsets:output_type -> quipu.v1.ListOffsetsResponse
+	46, // 69: quipu.v1.LogService.InitProducer:output_type -> quipu.v1.InitProducerResponse
+	63, // [63:70] is the sub-list for method output_type
+	56, // [56:63] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_log_proto_init() }
@@ -4425,11 +4694,14 @@ func file_quipu_v1_log_proto_init() {
 		(*OffsetSpec_TimeMs)(nil),
 		(*OffsetSpec_Group)(nil),
 		(*OffsetSpec_EndTimeMs)(nil),
+		(*OffsetSpec_AppendTimeMs)(nil),
+		(*OffsetSpec_EventTimeMs)(nil),
+		(*OffsetSpec_EndEventTimeMs)(nil),
 	}
 	file_quipu_v1_log_proto_msgTypes[8].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[13].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[14].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[23].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[15].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[16].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[25].OneofWrappers = []any{
 		(*ConsumeRequest_Join)(nil),
 		(*ConsumeRequest_Assign)(nil),
 		(*ConsumeRequest_Credit)(nil),
@@ -4441,12 +4713,12 @@ func file_quipu_v1_log_proto_init() {
 		(*ConsumeRequest_Leave)(nil),
 		(*ConsumeRequest_Start)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[25].OneofWrappers = []any{}
-	file_quipu_v1_log_proto_msgTypes[31].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[27].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[33].OneofWrappers = []any{
 		(*AssignmentCommitOutcome_NextOffset)(nil),
 		(*AssignmentCommitOutcome_Error)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[34].OneofWrappers = []any{
+	file_quipu_v1_log_proto_msgTypes[36].OneofWrappers = []any{
 		(*ConsumeResponse_Joined)(nil),
 		(*ConsumeResponse_Assigned)(nil),
 		(*ConsumeResponse_Revoke)(nil),
@@ -4456,14 +4728,14 @@ func file_quipu_v1_log_proto_init() {
 		(*ConsumeResponse_Committed)(nil),
 		(*ConsumeResponse_Heartbeat)(nil),
 	}
-	file_quipu_v1_log_proto_msgTypes[39].OneofWrappers = []any{}
+	file_quipu_v1_log_proto_msgTypes[41].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quipu_v1_log_proto_rawDesc), len(file_quipu_v1_log_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   41,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	LogService_Produce_FullMethodName       = "/quipu.v1.LogService/Produce"
 	LogService_ProduceStream_FullMethodName = "/quipu.v1.LogService/ProduceStream"
 	LogService_Fetch_FullMethodName         = "/quipu.v1.LogService/Fetch"
+	LogService_FetchLatest_FullMethodName   = "/quipu.v1.LogService/FetchLatest"
 	LogService_Consume_FullMethodName       = "/quipu.v1.LogService/Consume"
 	LogService_ListOffsets_FullMethodName   = "/quipu.v1.LogService/ListOffsets"
 	LogService_InitProducer_FullMethodName  = "/quipu.v1.LogService/InitProducer"
@@ -72,6 +73,11 @@ type LogServiceClient interface {
 	ProduceStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ProduceStreamRequest, ProduceStreamResponse], error)
 	// Reads records from a partition. Any replica may respond, so the newest records may be missing.
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (*FetchResponse, error)
+	// Returns the last record of a key, among all that were acknowledged before the call.
+	//
+	// The first read by key after a node has started examines the whole partition. If that takes over
+	// half of the deadline, the call fails with NOT_READY, and a retry continues the work.
+	FetchLatest(ctx context.Context, in *FetchLatestRequest, opts ...grpc.CallOption) (*FetchLatestResponse, error)
 	// Reads records as they are appended, as a member of a consumer group or from partitions that the
 	// client names. The first request selects the mode.
 	//
@@ -127,6 +133,16 @@ func (c *logServiceClient) Fetch(ctx context.Context, in *FetchRequest, opts ...
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FetchResponse)
 	err := c.cc.Invoke(ctx, LogService_Fetch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *logServiceClient) FetchLatest(ctx context.Context, in *FetchLatestRequest, opts ...grpc.CallOption) (*FetchLatestResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FetchLatestResponse)
+	err := c.cc.Invoke(ctx, LogService_FetchLatest_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -209,6 +225,11 @@ type LogServiceServer interface {
 	ProduceStream(grpc.BidiStreamingServer[ProduceStreamRequest, ProduceStreamResponse]) error
 	// Reads records from a partition. Any replica may respond, so the newest records may be missing.
 	Fetch(context.Context, *FetchRequest) (*FetchResponse, error)
+	// Returns the last record of a key, among all that were acknowledged before the call.
+	//
+	// The first read by key after a node has started examines the whole partition. If that takes over
+	// half of the deadline, the call fails with NOT_READY, and a retry continues the work.
+	FetchLatest(context.Context, *FetchLatestRequest) (*FetchLatestResponse, error)
 	// Reads records as they are appended, as a member of a consumer group or from partitions that the
 	// client names. The first request selects the mode.
 	//
@@ -245,6 +266,9 @@ func (UnimplementedLogServiceServer) ProduceStream(grpc.BidiStreamingServer[Prod
 }
 func (UnimplementedLogServiceServer) Fetch(context.Context, *FetchRequest) (*FetchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Fetch not implemented")
+}
+func (UnimplementedLogServiceServer) FetchLatest(context.Context, *FetchLatestRequest) (*FetchLatestResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FetchLatest not implemented")
 }
 func (UnimplementedLogServiceServer) Consume(grpc.BidiStreamingServer[ConsumeRequest, ConsumeResponse]) error {
 	return status.Error(codes.Unimplemented, "method Consume not implemented")
@@ -319,6 +343,24 @@ func _LogService_Fetch_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _LogService_FetchLatest_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FetchLatestRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LogServiceServer).FetchLatest(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: LogService_FetchLatest_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LogServiceServer).FetchLatest(ctx, req.(*FetchLatestRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _LogService_Consume_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(LogServiceServer).Consume(&grpc.GenericServerStream[ConsumeRequest, ConsumeResponse]{ServerStream: stream})
 }
@@ -376,6 +418,10 @@ var LogService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Fetch",
 			Handler:    _LogService_Fetch_Handler,
+		},
+		{
+			MethodName: "FetchLatest",
+			Handler:    _LogService_FetchLatest_Handler,
 		},
 		{
 			MethodName: "ListOffsets",

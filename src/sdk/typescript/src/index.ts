@@ -19,12 +19,12 @@ export {
   StalePositionError,
   UnavailableError,
 } from './errors.ts'
-export type { Place } from './position.ts'
+export type { NamedTime, Place } from './position.ts'
 export type { Delivery, FailedRecord, Producer, ProducerOptions } from './producer.ts'
 export { DeliveryError } from './producer.ts'
 export type { Batch, FollowOptions, Reader, ReplayOptions } from './reader.ts'
 export type { Codec, ConsumerRecord, Data, Gap, ProducerRecord, RecordMetadata } from './records.ts'
 export { json, text } from './records.ts'
 export type { ConnectOptions, Logger } from './settings.ts'
-export type { Condition, SendOptions, Topic } from './topic.ts'
+export type { Condition, Latest, SendOptions, Topic } from './topic.ts'
 export { type Handler, type Job, Reject, Retry, type WorkOptions } from './worker.ts'

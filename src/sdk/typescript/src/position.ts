@@ -6,8 +6,12 @@ import { LogBoundary, type OffsetSpecSchema, type Position, PositionSchema } fro
 import { checked, InvalidArgumentError } from './errors.ts'
 import { millisecondsOf } from './records.ts'
 
-/** A point in a partition: one of its ends, an offset, or the time at which a record was stored. */
-export type Place = 'earliest' | 'latest' | number | Date
+/**
+ * A point in a partition: one of its ends, an offset, or a time. A plain `Date` is an append time.
+ * If the event times of the records are far from it, a reader warns, and a new group is refused.
+ */
+export type Place = 'earliest' | 'latest' | number | Date | NamedTime
+export type NamedTime = { eventTime: Date } | { appendTime: Date }
 
 type Spec = MessageInitShape<typeof OffsetSpecSchema>
 
@@ -25,6 +29,12 @@ export function specOf(place: Place): Spec {
   if (typeof place === 'number') {
     const offset = checked('an offset', place, 0, Number.MAX_SAFE_INTEGER)
     return { spec: { case: 'offset', value: BigInt(offset) } }
+  }
+  if (typeof place === 'object' && 'eventTime' in place) {
+    return { spec: { case: 'eventTimeMs', value: millisecondsOf('eventTime', place.eventTime) } }
+  }
+  if (typeof place === 'object' && 'appendTime' in place) {
+    return { spec: { case: 'appendTimeMs', value: millisecondsOf('appendTime', place.appendTime) } }
   }
   const shown = JSON.stringify(place)
   throw new InvalidArgumentError(`use 'earliest', 'latest', an offset or a Date, not ${shown}`)

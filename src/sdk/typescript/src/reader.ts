@@ -28,6 +28,11 @@ export interface FollowOptions {
 export interface ReplayOptions extends FollowOptions {
   /** Exclusive. The default is `latest`: the end of all records stored before the loop begins. */
   end?: Place
+  /**
+   * With `key`, reads only the partitions in which the key's hash places it. That is faster, but
+   * misses records whose producers have chosen the partition.
+   */
+  inKeyPartition?: boolean
 }
 
 export interface Batch<T> {
@@ -67,6 +72,7 @@ export class Reader<T = Buffer> implements AsyncIterable<ConsumerRecord<T>> {
       start: position === undefined ? specOf(first) : undefined,
       position: position === undefined ? undefined : parsePosition(position),
       end: end === undefined ? undefined : specOf(end),
+      inKeyPartition: options.inKeyPartition,
       key: key === undefined ? undefined : bytesOf('the key', key),
       partitions: partitions.map((index) => ({ partition: checked('a partition', index, 0) })),
     })
@@ -167,7 +173,10 @@ export class Reader<T = Buffer> implements AsyncIterable<ConsumerRecord<T>> {
   }
 
   #note({ message }: ConsumeResponse): ConsumeData | undefined {
-    if (message.case === 'assigned') message.value.assignments.forEach((it) => this.#assign(it))
+    if (message.case === 'assigned') {
+      message.value.assignments.forEach((it) => this.#assign(it))
+      if (message.value.warning) this.#session.logger.warn(`quipu: ${message.value.warning}`)
+    }
     if (message.case === 'gap') this.#passGap(message.value)
     if (message.case !== 'data') return undefined
     const data = message.value

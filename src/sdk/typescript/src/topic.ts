@@ -6,14 +6,15 @@ import { LogService, type ProduceRequestSchema } from '../v1/log_pb.js'
 import type { LogRecord } from '../v1/record_pb.js'
 import { type BatchOptions, consume, type ConsumeOptions } from './consumer.ts'
 import { checked, InvalidArgumentError, OutcomeUnknownError } from './errors.ts'
-import { parsePosition } from './position.ts'
+import { formatPosition, parsePosition } from './position.ts'
 import { Delivery, Producer, type ProducerOptions } from './producer.ts'
 import { type FollowOptions, Reader, type ReplayOptions } from './reader.ts'
 import type { Codec, ConsumerRecord, Data, ProducerRecord, RecordMetadata } from './records.ts'
-import { encode, sizeOf } from './records.ts'
+import { bytesOf, decode, encode, sizeOf } from './records.ts'
 import { DELIVERY_TIMEOUT_MS_MAX, type Session } from './session.ts'
 import { within } from './waiting.ts'
 
+const FETCH_LATEST = LogService.method.fetchLatest
 const PRODUCER_EPOCH_MAX = 2 ** 15 - 1
 
 export interface SendOptions {
@@ -30,6 +31,13 @@ export type Condition =
   | { unchangedSince: string; ifAbsent?: never }
   /** The key has no record, or its last record is a tombstone. */
   | { ifAbsent: true; unchangedSince?: never }
+
+export interface Latest<T = Buffer> {
+  /** Undefined if the key has no record, or if its last one is a tombstone. */
+  record: ConsumerRecord<T> | undefined
+  /** The position for a conditional append, or for a reader of the key. */
+  position: string
+}
 
 /** A topic whose values are read as `Read`, and sent as `Written`. */
 export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
@@ -86,6 +94,21 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
     checked('deliveryTimeoutMs', deliveryTimeoutMs, 1, DELIVERY_TIMEOUT_MS_MAX)
     const sender = await this.#session.openSender(this.name, deliveryTimeoutMs)
     return new Producer(this.#session, sender, this.#codec, bufferBytes)
+  }
+
+  /** Returns the last record of a key, among all that were acknowledged before the call. */
+  async latest(
+    key: Data,
+    { inKeyPartition, signal }: Pick<ReplayOptions, 'inKeyPartition' | 'signal'> = {},
+  ): Promise<Latest<Read>> {
+    const topic = this.name
+    const request = { topic, key: bytesOf('the key', key), inKeyPartition }
+    const found = await this.#session.connection.call(FETCH_LATEST, request, { signal })
+    const { record, partition, position } = found
+    return {
+      record: record && decode({ topic, partition }, record, record, this.#codec),
+      position: formatPosition(position!),
+    }
   }
 
   /** Reads stored records. The loop is complete if it ends without an error. */

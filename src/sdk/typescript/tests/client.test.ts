@@ -188,6 +188,29 @@ test('a replay begins at an offset, a time or a position, and survives a break',
   await assert.rejects(valuesOf(stale), quipu.StalePositionError)
 })
 
+test('the latest record of a key has the position for an append', async () => {
+  const topic = await newTopic({ partitions: 3 })
+  const absent = await topic.latest('alice', { inKeyPartition: true })
+  assert.equal(absent.record, undefined)
+  await topic.append([{ key: 'alice', value: 'cup' }], { unchangedSince: absent.position })
+  assert.equal((await topic.latest('alice')).record.value, 'cup')
+  const history = topic.replay({ key: 'alice', inKeyPartition: true })
+  assert.deepEqual(await valuesOf(history), ['cup'])
+  assert.match(history.position, /^\d:1@/)
+})
+
+test('a time can be an event time, and a plain one warns if that may be meant', async () => {
+  const topic = await newTopic()
+  const ago = (hours) => new Date(Date.now() - hours * 3_600_000)
+  for (const hours of [9, 5, 1]) await topic.send({ value: `${hours}`, eventTime: ago(hours) })
+  const between = { start: { eventTime: ago(6) }, end: { eventTime: ago(2) } }
+  assert.deepEqual(await valuesOf(topic.replay(between)), ['5'])
+  for (const [start, warnings] of [[{ appendTime: ago(6) }, 0], [ago(6), 1]]) {
+    assert.deepEqual(await valuesOf(topic.replay({ start })), ['9', '5', '1'])
+    assert.equal(logged.filter((line) => line.includes('name the clock')).length, warnings)
+  }
+})
+
 test('a signal ends a follower quietly, and a replay with an error', async () => {
   const topic = await newTopic({}, ['old'])
   const stop = new AbortController()

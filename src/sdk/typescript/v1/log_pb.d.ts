@@ -159,8 +159,8 @@ export declare type ProduceRequest = Message<"quipu.v1.ProduceRequest"> & {
 
   /**
    * Like `unchanged_since`, but the condition is that the key of the batch does not exist: the
-   * partition contains no record with the key, or the last one is a tombstone. The server scans the
-   * whole partition, and fails with FAILED_PRECONDITION if that takes over half of the deadline.
+   * partition contains no record with the key, or the last one is a tombstone. The server searches
+   * for that record as FetchLatest does.
    *
    * @generated from field: bool if_absent = 13;
    */
@@ -425,6 +425,9 @@ export declare type OffsetSpec = Message<"quipu.v1.OffsetSpec"> & {
      * The first record that was appended at this time or later, in milliseconds since the Unix
      * epoch. The end of the log if there is none.
      *
+     * If the event times of the records there are far from their append times, a read gets a
+     * warning, and a request about a group fails. Name the clock with one of the last three fields.
+     *
      * @generated from field: int64 time_ms = 3;
      */
     value: bigint;
@@ -447,10 +450,36 @@ export declare type OffsetSpec = Message<"quipu.v1.OffsetSpec"> & {
      */
     value: bigint;
     case: "endTimeMs";
+  } | {
+    /**
+     * Like `time_ms`, for a caller that means the append time.
+     *
+     * @generated from field: int64 append_time_ms = 7;
+     */
+    value: bigint;
+    case: "appendTimeMs";
+  } | {
+    /**
+     * The first record whose event time is this time or later. A record without an event time has
+     * its append time. Later records can have earlier event times. The server reads records to find
+     * it, and fails with OVERLOADED shortly before the deadline; a retry continues the search.
+     *
+     * @generated from field: int64 event_time_ms = 8;
+     */
+    value: bigint;
+    case: "eventTimeMs";
+  } | {
+    /**
+     * Like `end_time_ms`, by event time. As the end of a read, `event_time_ms` has this meaning.
+     *
+     * @generated from field: int64 end_event_time_ms = 9;
+     */
+    value: bigint;
+    case: "endEventTimeMs";
   } | { case: undefined; value?: undefined };
 
   /**
-   * Accepts a `time_ms` more than 10 s ahead of the server's clock. Starting at such a time skips
+   * Accepts a time more than 10 s ahead of the server's clock. Starting at such a time skips
    * all existing records.
    *
    * @generated from field: bool allow_future_time = 5;
@@ -542,6 +571,21 @@ export declare type FetchRequest = Message<"quipu.v1.FetchRequest"> & {
    * @generated from field: repeated quipu.v1.Codec accepted_codecs = 10;
    */
   acceptedCodecs: Codec[];
+
+  /**
+   * Returns only the records with this key, or with `stored_batches` the batches that may have one.
+   * A response without records can still advance `next_offset`. Optional.
+   *
+   * @generated from field: optional bytes key = 11;
+   */
+  key?: Uint8Array | undefined;
+
+  /**
+   * With `key`, allows the server to omit records that a later one follows. Set only by nodes.
+   *
+   * @generated from field: bool needs_only_last = 12;
+   */
+  needsOnlyLast: boolean;
 };
 
 /**
@@ -613,6 +657,13 @@ export declare type FetchResponse = Message<"quipu.v1.FetchResponse"> & {
    * @generated from field: uint64 compacted_end = 8;
    */
   compactedEnd: bigint;
+
+  /**
+   * With `key`, the size of the batches that were examined and not returned, in bytes.
+   *
+   * @generated from field: uint64 scanned_bytes = 9;
+   */
+  scannedBytes: bigint;
 };
 
 /**
@@ -620,6 +671,75 @@ export declare type FetchResponse = Message<"quipu.v1.FetchResponse"> & {
  * Use `create(FetchResponseSchema)` to create a new message.
  */
 export declare const FetchResponseSchema: GenMessage<FetchResponse>;
+
+/**
+ * Request of FetchLatest.
+ *
+ * @generated from message quipu.v1.FetchLatestRequest
+ */
+export declare type FetchLatestRequest = Message<"quipu.v1.FetchLatestRequest"> & {
+  /**
+   * The name of the topic.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * The key.
+   *
+   * @generated from field: bytes key = 2;
+   */
+  key: Uint8Array;
+
+  /**
+   * See ConsumeAssign.in_key_partition.
+   *
+   * @generated from field: bool in_key_partition = 3;
+   */
+  inKeyPartition: boolean;
+};
+
+/**
+ * Describes the message quipu.v1.FetchLatestRequest.
+ * Use `create(FetchLatestRequestSchema)` to create a new message.
+ */
+export declare const FetchLatestRequestSchema: GenMessage<FetchLatestRequest>;
+
+/**
+ * Response of FetchLatest.
+ *
+ * @generated from message quipu.v1.FetchLatestResponse
+ */
+export declare type FetchLatestResponse = Message<"quipu.v1.FetchLatestResponse"> & {
+  /**
+   * The record. Absent if the key has none, or if its last record is a tombstone. If several
+   * partitions have the key, the record with the latest append time counts.
+   *
+   * @generated from field: quipu.v1.StoredRecord record = 1;
+   */
+  record?: StoredRecord | undefined;
+
+  /**
+   * The index of the record's partition.
+   *
+   * @generated from field: uint32 partition = 2;
+   */
+  partition: number;
+
+  /**
+   * The position after all records of the key, for a conditional append or a reader.
+   *
+   * @generated from field: quipu.v1.Position position = 3;
+   */
+  position?: Position | undefined;
+};
+
+/**
+ * Describes the message quipu.v1.FetchLatestResponse.
+ * Use `create(FetchLatestResponseSchema)` to create a new message.
+ */
+export declare const FetchLatestResponseSchema: GenMessage<FetchLatestResponse>;
 
 /**
  * The records to read from one partition.
@@ -905,11 +1025,21 @@ export declare type ConsumeAssign = Message<"quipu.v1.ConsumeAssign"> & {
   acceptedCodecs: Codec[];
 
   /**
-   * Sends only the records with this key. Optional. The server still scans all records.
+   * Sends only the records with this key. Optional. The server indexes the keys that such a read
+   * passes, so that later reads need no scan.
    *
    * @generated from field: optional bytes key = 11;
    */
   key?: Uint8Array | undefined;
+
+  /**
+   * With `key` and `end`, reads only the partitions in which the hash of the key places it, or did
+   * before partitions were added. That is faster, but misses records whose producers have chosen
+   * the partition in another way. Has no effect with `partitions`.
+   *
+   * @generated from field: bool in_key_partition = 15;
+   */
+  inKeyPartition: boolean;
 
   /**
    * Continues an earlier read. Partitions that the position lacks begin at their `start`, by
@@ -1416,6 +1546,13 @@ export declare type ConsumeAssigned = Message<"quipu.v1.ConsumeAssigned"> & {
    * @generated from field: repeated quipu.v1.Assignment assignments = 1;
    */
   assignments: Assignment[];
+
+  /**
+   * Says that a time in `assign` may have meant another clock. Show it to the user. Optional.
+   *
+   * @generated from field: string warning = 2;
+   */
+  warning: string;
 };
 
 /**
@@ -1944,6 +2081,13 @@ export declare type ListOffsetsResponse = Message<"quipu.v1.ListOffsetsResponse"
    * @generated from field: repeated quipu.v1.PartitionOffset offsets = 2;
    */
   offsets: PartitionOffset[];
+
+  /**
+   * See ConsumeAssigned.warning.
+   *
+   * @generated from field: string warning = 3;
+   */
+  warning: string;
 };
 
 /**
@@ -2298,6 +2442,19 @@ export declare const LogService: GenService<{
     methodKind: "unary";
     input: typeof FetchRequestSchema;
     output: typeof FetchResponseSchema;
+  },
+  /**
+   * Returns the last record of a key, among all that were acknowledged before the call.
+   *
+   * The first read by key after a node has started examines the whole partition. If that takes over
+   * half of the deadline, the call fails with NOT_READY, and a retry continues the work.
+   *
+   * @generated from rpc quipu.v1.LogService.FetchLatest
+   */
+  fetchLatest: {
+    methodKind: "unary";
+    input: typeof FetchLatestRequestSchema;
+    output: typeof FetchLatestResponseSchema;
   },
   /**
    * Reads records as they are appended, as a member of a consumer group or from partitions that the

@@ -167,23 +167,29 @@ class ProduceStreamResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., produced: _Optional[_Union[ProduceResponse, _Mapping]] = ..., error: _Optional[_Union[_error_pb2.ErrorDetail, _Mapping]] = ..., throttled: _Optional[bool] = ...) -> None: ...
 
 class OffsetSpec(_message.Message):
-    __slots__ = ("boundary", "offset", "time_ms", "group", "end_time_ms", "allow_future_time")
+    __slots__ = ("boundary", "offset", "time_ms", "group", "end_time_ms", "append_time_ms", "event_time_ms", "end_event_time_ms", "allow_future_time")
     BOUNDARY_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     END_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    APPEND_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    EVENT_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    END_EVENT_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     ALLOW_FUTURE_TIME_FIELD_NUMBER: _ClassVar[int]
     boundary: LogBoundary
     offset: int
     time_ms: int
     group: str
     end_time_ms: int
+    append_time_ms: int
+    event_time_ms: int
+    end_event_time_ms: int
     allow_future_time: bool
-    def __init__(self, boundary: _Optional[_Union[LogBoundary, str]] = ..., offset: _Optional[int] = ..., time_ms: _Optional[int] = ..., group: _Optional[str] = ..., end_time_ms: _Optional[int] = ..., allow_future_time: _Optional[bool] = ...) -> None: ...
+    def __init__(self, boundary: _Optional[_Union[LogBoundary, str]] = ..., offset: _Optional[int] = ..., time_ms: _Optional[int] = ..., group: _Optional[str] = ..., end_time_ms: _Optional[int] = ..., append_time_ms: _Optional[int] = ..., event_time_ms: _Optional[int] = ..., end_event_time_ms: _Optional[int] = ..., allow_future_time: _Optional[bool] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("topic", "topic_id", "partition", "offset", "max_bytes", "max_wait_ms", "leader_only", "end_offset", "stored_batches", "accepted_codecs")
+    __slots__ = ("topic", "topic_id", "partition", "offset", "max_bytes", "max_wait_ms", "leader_only", "end_offset", "stored_batches", "accepted_codecs", "key", "needs_only_last")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -194,6 +200,8 @@ class FetchRequest(_message.Message):
     END_OFFSET_FIELD_NUMBER: _ClassVar[int]
     STORED_BATCHES_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_CODECS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_ONLY_LAST_FIELD_NUMBER: _ClassVar[int]
     topic: str
     topic_id: str
     partition: int
@@ -204,10 +212,12 @@ class FetchRequest(_message.Message):
     end_offset: int
     stored_batches: bool
     accepted_codecs: _containers.RepeatedScalarFieldContainer[_record_pb2.Codec]
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: _Optional[bool] = ..., end_offset: _Optional[int] = ..., stored_batches: _Optional[bool] = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ...) -> None: ...
+    key: bytes
+    needs_only_last: bool
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ..., max_bytes: _Optional[int] = ..., max_wait_ms: _Optional[int] = ..., leader_only: _Optional[bool] = ..., end_offset: _Optional[int] = ..., stored_batches: _Optional[bool] = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., key: _Optional[bytes] = ..., needs_only_last: _Optional[bool] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
-    __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset", "is_skip", "compacted_end")
+    __slots__ = ("topic_id", "records", "batches", "next_offset", "high_watermark", "log_start_offset", "is_skip", "compacted_end", "scanned_bytes")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -216,6 +226,7 @@ class FetchResponse(_message.Message):
     LOG_START_OFFSET_FIELD_NUMBER: _ClassVar[int]
     IS_SKIP_FIELD_NUMBER: _ClassVar[int]
     COMPACTED_END_FIELD_NUMBER: _ClassVar[int]
+    SCANNED_BYTES_FIELD_NUMBER: _ClassVar[int]
     topic_id: str
     records: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredRecord]
     batches: _containers.RepeatedCompositeFieldContainer[_record_pb2.StoredBatch]
@@ -224,7 +235,28 @@ class FetchResponse(_message.Message):
     log_start_offset: int
     is_skip: bool
     compacted_end: int
-    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., is_skip: _Optional[bool] = ..., compacted_end: _Optional[int] = ...) -> None: ...
+    scanned_bytes: int
+    def __init__(self, topic_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[_record_pb2.StoredRecord, _Mapping]]] = ..., batches: _Optional[_Iterable[_Union[_record_pb2.StoredBatch, _Mapping]]] = ..., next_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., is_skip: _Optional[bool] = ..., compacted_end: _Optional[int] = ..., scanned_bytes: _Optional[int] = ...) -> None: ...
+
+class FetchLatestRequest(_message.Message):
+    __slots__ = ("topic", "key", "in_key_partition")
+    TOPIC_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    IN_KEY_PARTITION_FIELD_NUMBER: _ClassVar[int]
+    topic: str
+    key: bytes
+    in_key_partition: bool
+    def __init__(self, topic: _Optional[str] = ..., key: _Optional[bytes] = ..., in_key_partition: _Optional[bool] = ...) -> None: ...
+
+class FetchLatestResponse(_message.Message):
+    __slots__ = ("record", "partition", "position")
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    record: _record_pb2.StoredRecord
+    partition: int
+    position: Position
+    def __init__(self, record: _Optional[_Union[_record_pb2.StoredRecord, _Mapping]] = ..., partition: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class PartitionStart(_message.Message):
     __slots__ = ("partition", "start", "end")
@@ -281,7 +313,7 @@ class ResumePosition(_message.Message):
     def __init__(self, topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssign(_message.Message):
-    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches", "decompress", "accepted_codecs", "key", "position", "allow_gaps")
+    __slots__ = ("topic", "topic_id", "partitions", "start", "credit_bytes", "end", "stored_batches", "decompress", "accepted_codecs", "key", "in_key_partition", "position", "allow_gaps")
     TOPIC_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -292,6 +324,7 @@ class ConsumeAssign(_message.Message):
     DECOMPRESS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_CODECS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    IN_KEY_PARTITION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     ALLOW_GAPS_FIELD_NUMBER: _ClassVar[int]
     topic: str
@@ -304,9 +337,10 @@ class ConsumeAssign(_message.Message):
     decompress: bool
     accepted_codecs: _containers.RepeatedScalarFieldContainer[_record_pb2.Codec]
     key: bytes
+    in_key_partition: bool
     position: Position
     allow_gaps: bool
-    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: _Optional[bool] = ..., decompress: _Optional[bool] = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., key: _Optional[bytes] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., allow_gaps: _Optional[bool] = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., start: _Optional[_Union[OffsetSpec, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., end: _Optional[_Union[OffsetSpec, _Mapping]] = ..., stored_batches: _Optional[bool] = ..., decompress: _Optional[bool] = ..., accepted_codecs: _Optional[_Iterable[_Union[_record_pb2.Codec, str]]] = ..., key: _Optional[bytes] = ..., in_key_partition: _Optional[bool] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., allow_gaps: _Optional[bool] = ...) -> None: ...
 
 class ConsumeStart(_message.Message):
     __slots__ = ("assignment_id", "next_offset")
@@ -437,10 +471,12 @@ class Assignment(_message.Message):
     def __init__(self, assignment_id: _Optional[int] = ..., topic: _Optional[str] = ..., topic_id: _Optional[str] = ..., partition: _Optional[int] = ..., generation: _Optional[int] = ..., next_offset: _Optional[int] = ..., resumed: _Optional[bool] = ..., metadata: _Optional[str] = ..., high_watermark: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., end_offset: _Optional[int] = ..., reading_since_ms: _Optional[int] = ...) -> None: ...
 
 class ConsumeAssigned(_message.Message):
-    __slots__ = ("assignments",)
+    __slots__ = ("assignments", "warning")
     ASSIGNMENTS_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     assignments: _containers.RepeatedCompositeFieldContainer[Assignment]
-    def __init__(self, assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ...) -> None: ...
+    warning: str
+    def __init__(self, assignments: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class ConsumeRevoke(_message.Message):
     __slots__ = ("assignment_ids", "deadline_ms")
@@ -579,12 +615,14 @@ class PartitionOffset(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., log_start_offset: _Optional[int] = ..., high_watermark: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., acknowledged_end: _Optional[int] = ..., skips: _Optional[_Iterable[_Union[_record_pb2.OffsetRange, _Mapping]]] = ..., tombstones_deleted_before: _Optional[int] = ..., event_time_lead_ms: _Optional[int] = ..., local_start_offset: _Optional[int] = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
-    __slots__ = ("topic_id", "offsets")
+    __slots__ = ("topic_id", "offsets", "warning")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     topic_id: str
     offsets: _containers.RepeatedCompositeFieldContainer[PartitionOffset]
-    def __init__(self, topic_id: _Optional[str] = ..., offsets: _Optional[_Iterable[_Union[PartitionOffset, _Mapping]]] = ...) -> None: ...
+    warning: str
+    def __init__(self, topic_id: _Optional[str] = ..., offsets: _Optional[_Iterable[_Union[PartitionOffset, _Mapping]]] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class InitProducerRequest(_message.Message):
     __slots__ = ("topic", "topic_id", "partition", "producer_id")

@@ -67,6 +67,11 @@ class LogServiceStub:
                 request_serializer=quipu_dot_v1_dot_log__pb2.FetchRequest.SerializeToString,
                 response_deserializer=quipu_dot_v1_dot_log__pb2.FetchResponse.FromString,
                 _registered_method=True)
+        self.FetchLatest = channel.unary_unary(
+                '/quipu.v1.LogService/FetchLatest',
+                request_serializer=quipu_dot_v1_dot_log__pb2.FetchLatestRequest.SerializeToString,
+                response_deserializer=quipu_dot_v1_dot_log__pb2.FetchLatestResponse.FromString,
+                _registered_method=True)
         self.Consume = channel.stream_stream(
                 '/quipu.v1.LogService/Consume',
                 request_serializer=quipu_dot_v1_dot_log__pb2.ConsumeRequest.SerializeToString,
@@ -140,6 +145,16 @@ class LogServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FetchLatest(self, request, context):
+        """Returns the last record of a key, among all that were acknowledged before the call.
+
+        The first read by key after a node has started examines the whole partition. If that takes over
+        half of the deadline, the call fails with NOT_READY, and a retry continues the work.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Consume(self, request_iterator, context):
         """Reads records as they are appended, as a member of a consumer group or from partitions that the
         client names. The first request selects the mode.
@@ -190,6 +205,11 @@ def add_LogServiceServicer_to_server(servicer, server):
                     servicer.Fetch,
                     request_deserializer=quipu_dot_v1_dot_log__pb2.FetchRequest.FromString,
                     response_serializer=quipu_dot_v1_dot_log__pb2.FetchResponse.SerializeToString,
+            ),
+            'FetchLatest': grpc.unary_unary_rpc_method_handler(
+                    servicer.FetchLatest,
+                    request_deserializer=quipu_dot_v1_dot_log__pb2.FetchLatestRequest.FromString,
+                    response_serializer=quipu_dot_v1_dot_log__pb2.FetchLatestResponse.SerializeToString,
             ),
             'Consume': grpc.stream_stream_rpc_method_handler(
                     servicer.Consume,
@@ -306,6 +326,33 @@ class LogService:
             '/quipu.v1.LogService/Fetch',
             quipu_dot_v1_dot_log__pb2.FetchRequest.SerializeToString,
             quipu_dot_v1_dot_log__pb2.FetchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchLatest(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quipu.v1.LogService/FetchLatest',
+            quipu_dot_v1_dot_log__pb2.FetchLatestRequest.SerializeToString,
+            quipu_dot_v1_dot_log__pb2.FetchLatestResponse.FromString,
             options,
             channel_credentials,
             insecure,
