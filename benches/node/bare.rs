@@ -140,6 +140,13 @@ impl LogService for Bare {
         Err(Status::unimplemented("not measured"))
     }
 
+    async fn fetch_latest(
+        &self,
+        _: Request<api::FetchLatestRequest>,
+    ) -> Result<Response<api::FetchLatestResponse>, Status> {
+        Err(Status::unimplemented("not measured"))
+    }
+
     async fn list_offsets(
         &self,
         _: Request<api::ListOffsetsRequest>,

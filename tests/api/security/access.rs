@@ -162,6 +162,10 @@ pub(super) fn rows(method: Method, ids: &Ids) -> Rows {
             },
         ),
         Method::Fetch => one(&[Read], &api::FetchRequest { topic: t(), ..Default::default() }),
+        Method::FetchLatest => one(
+            &[Read],
+            &api::FetchLatestRequest { topic: t(), key: "key".into(), ..Default::default() },
+        ),
         Method::Consume => {
             let assign = api::ConsumeAssign { topic: t(), start: earliest(), ..Default::default() };
             let join = api::ConsumeJoin { group: g(), ..Default::default() };

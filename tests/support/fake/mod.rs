@@ -418,6 +418,13 @@ impl LogService for Node {
         Err(Status::unimplemented("no test calls this"))
     }
 
+    async fn fetch_latest(
+        &self,
+        _: Request<api::FetchLatestRequest>,
+    ) -> GrpcResult<api::FetchLatestResponse> {
+        Err(Status::unimplemented("no test calls this"))
+    }
+
     async fn consume(
         &self,
         request: Request<Streaming<api::ConsumeRequest>>,
