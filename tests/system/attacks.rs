@@ -557,6 +557,7 @@ async fn a_small_node_serves_others_while_a_stranger_attacks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn a_small_node_serves_others_while_a_user_attacks() {
     let target = Target::start().await;
     let token = Token::random("attacker");

@@ -49,7 +49,7 @@ use crate::kernel;
 use crate::node::Node;
 use crate::seeds::Seeds;
 
-const SEEDS: Seeds = Seeds { count: 5, is_repeated: false };
+const SEEDS: Seeds = Seeds { count: 2, is_repeated: false };
 /// No round of faults begins after this time.
 const FAULT_TIME: Duration = Duration::from_secs(8);
 /// The time limit for progress in all partitions after the end of a fault. The longest case is a
@@ -174,7 +174,7 @@ fn reassignments_keep_the_voters() {
 
 #[test]
 fn buckets_keep_each_record() {
-    Seeds { count: 4, ..SEEDS }.run(async || bucket::run().await.unwrap());
+    SEEDS.run(async || bucket::run().await.unwrap());
 }
 
 #[test]

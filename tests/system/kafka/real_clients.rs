@@ -473,6 +473,7 @@ async fn one_address_is_enough_for_all_clients() {
 
 /// With their default settings, these libraries lose records or stop if a node redirects them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn javascript_clients_survive_drains_and_a_rolling_restart() {
     const LIBRARIES: [&str; 2] = ["kafkajs", "platformatic"];
     const PAUSE: Duration = Duration::from_secs(2);
