@@ -150,7 +150,7 @@ impl KeyRead<'_> {
         if fetched.is_skip {
             return Ok((fetched, 0));
         }
-        // Batches are left out, so the reader must not continue after records that were not examined.
+        // Batches are left out, so the reader must not pass records that were not examined.
         fetched.next_offset = fetched.next_offset.min(end).max(start);
         let key = self.key.clone();
         let bytes = fetched.batches.iter().map(|batch| plain_bytes(&batch.payload)).sum();

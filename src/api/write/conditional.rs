@@ -2,8 +2,8 @@
 //!
 //! The node of the client selects the partition and applies the quota. The leader checks the
 //! [`Condition`]: normally in the step that appends, and after a long scan on another thread if
-//! the position is far back. For `if_absent`, the node of the client first finds the key's last record,
-//! as the client itself could, and so obtains the position for the leader to check.
+//! the position is far back. For `if_absent`, the node of the client first finds the key's last
+//! record, as the client itself could, and so obtains the position for the leader to check.
 
 use bytes::Bytes;
 use quipu_engine::partition::{Condition, Conflict, Handle, Rejection, RequestError};

@@ -13,15 +13,14 @@ use quipu_testing::load::TOPIC;
 use quipu_testing::{noise, tls, wait_for};
 use tokio::time::sleep;
 
+use super::SEEDS;
 use crate::bucket::store::{Store, URL};
 use crate::cluster::Cluster;
 use crate::kafka::transactions::Producer;
-use crate::seeds::Seeds;
 use crate::standby::Pair;
 use crate::{bucket, kernel};
 
-const SEEDS: Seeds = Seeds { count: 2, is_repeated: false };
-const ROUNDS: usize = 12;
+const ROUNDS: usize = 9;
 const KEYS: u64 = 30;
 /// The nodes of a cluster: with room for all keys, with room for a few runs, and without an index.
 const INDEX_BYTES: [usize; 3] = [1 << 20, 600, 0];
@@ -46,10 +45,14 @@ fn in_a_compacted_topic() {
         let topic = NewTopic::new(TOPIC).partitions(1).config("cleanup.policy", "compact");
         let topic = topic.config("max.compaction.lag.ms", "1000");
         cluster.client().create_topic(topic).await.unwrap();
-        for _ in 0..ROUNDS {
-            round(&mut cluster, pick(&[Change::Abort, Change::RestartNode, Change::Wait])).await;
+        for _ in 0..ROUNDS / 3 {
+            for _ in 0..2 {
+                round(&mut cluster, pick(&[Change::Abort, Change::RestartNode])).await;
+            }
+            round(&mut cluster, Change::Wait).await;
+            let count = scan(&cluster.client(), None).await.unwrap().len();
+            assert!(count <= KEYS as usize, "{count} records were not compacted");
         }
-        assert!(scan(&cluster.client(), None).await.unwrap().len() < 100, "nothing was compacted");
     });
 }
 
