@@ -199,9 +199,10 @@ async fn every_metric_changes() {
     let producer = client.producer(ProducerConfig::new(TOPIC)).await.unwrap();
     let value = noise(100 << 10).into_bytes();
     for _ in 0..10 {
-        let record = batch::Record { value: Some(&value), ..Default::default() };
+        let record = batch::Record { key: Some(b"key"), value: Some(&value), ..Default::default() };
         producer.send(&record).await.unwrap().await.unwrap();
     }
+    client.latest(TOPIC, "key", false).await.unwrap();
     let origin = Servers::start(1).await;
     let address = origin.server(0).addresses().clients.to_string();
     let origin_client = Client::new(client_config([address.clone()])).unwrap();
