@@ -7,6 +7,7 @@ import { createGroup, createTopic } from './admin.ts'
 import type { GroupOptions, QueueOptions, TopicOptions } from './admin.ts'
 import type { Method, Stream } from './channel.ts'
 import { type CallOptions, Connection } from './connection.ts'
+import { checkOptions, InvalidArgumentError } from './errors.ts'
 import { type Codec, type Data, raw } from './records.ts'
 import { Session } from './session.ts'
 import { type ConnectOptions, Settings } from './settings.ts'
@@ -24,6 +25,7 @@ const CONNECT_TIMEOUT_MS = 10_000
  * @throws {UnavailableError} if no node answers within 10 seconds.
  */
 export async function connect(servers?: string, options: ConnectOptions = {}): Promise<Client> {
+  checkOptions(options, 'ca', 'token', 'clientCert', 'clientKey', 'tls', 'timeoutMs', 'logger')
   const connection = new Connection(new Settings(servers, options))
   const timeoutMs = Math.min(connection.settings.timeoutMs, CONNECT_TIMEOUT_MS)
   await connection.discover({ timeoutMs })
@@ -46,20 +48,26 @@ export class Client implements AsyncDisposable {
   topic(name: string): Topic<Buffer, Data>
   topic<Read, Written>(name: string, codec: Codec<Read, Written>): Topic<Read, Written>
   topic(name: string, codec: Codec<unknown, never> = raw): Topic<unknown, never> {
+    if (typeof codec.encode !== 'function') {
+      throw new InvalidArgumentError('the codec must have encode and decode, as json() does')
+    }
     return new Topic(this.#session, name, codec)
   }
 
   async createTopic(name: string, options: TopicOptions = {}): Promise<void> {
+    checkOptions(options, 'partitions', 'replicas', 'settings', 'existOk')
     await createTopic(this.#connection, name, options)
   }
 
   /** Creates a consumer group. `consume` also creates one, with default settings. */
   async createGroup(name: string, options: GroupOptions): Promise<void> {
+    checkOptions(options, 'topics', 'start', 'filter', 'sessionTimeoutMs', 'existOk')
     await createGroup(this.#connection, name, GroupMode.ORDERED, options)
   }
 
   /** Creates a queue, which delivers each record of its topics to one worker. */
   async createQueue(name: string, options: QueueOptions): Promise<void> {
+    checkOptions(options, 'topics', 'start', 'filter', 'keyed', 'maxAttempts', 'existOk')
     const mode = options.keyed ? GroupMode.KEYED_QUEUE : GroupMode.QUEUE
     await createGroup(this.#connection, name, mode, options)
   }
@@ -75,6 +83,8 @@ export class Client implements AsyncDisposable {
     handler: Handler<T>,
     options: WorkOptions<T> = {},
   ): Promise<void> {
+    const limits = ['concurrency', 'prefetch', 'leaseMs', 'processingTimeoutMs'] as const
+    checkOptions(options, 'codec', ...limits, 'signal')
     using loop = this.#session.enterLoop(options.signal)
     const codec = options.codec ?? (raw as Codec<T, never>)
     const all = { ...options, codec, signal: loop.stopped }

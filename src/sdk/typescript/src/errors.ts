@@ -1,5 +1,7 @@
 /** The errors of the library. Each class calls for different handling. */
 
+import { inspect } from 'node:util'
+
 import { status, type StatusObject } from '@grpc/grpc-js'
 
 /** The base class of the library's errors. */
@@ -89,11 +91,22 @@ export function reasonOf(error: unknown): string {
 }
 
 export function messageOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error)
+  if (error instanceof Error) return error.message
+  return typeof error === 'string' ? error : inspect(error)
 }
 
 /** Returns a number that the application has passed, if it is an integer within its limits. */
 export function checked(name: string, value: number, min: number, max = 2 ** 31 - 1): number {
   if (Number.isInteger(value) && min <= value && value <= max) return value
-  throw new InvalidArgumentError(`${name} must be an integer from ${min} to ${max}, not ${value}`)
+  const shown = inspect(value)
+  throw new InvalidArgumentError(`${name} must be an integer from ${min} to ${max}, not ${shown}`)
+}
+
+/** Refuses an option that would have no effect. Plain JavaScript has no compiler to find it. */
+export function checkOptions<T extends object>(options: T, ...names: (keyof T & string)[]): void {
+  const isObject = typeof options === 'object' && options !== null
+  const unknown = isObject && Object.keys(options).find((name) => !names.includes(name as never))
+  if (unknown === undefined) return
+  const fault = isObject ? `there is no option ${unknown}` : 'the options must be an object'
+  throw new InvalidArgumentError(`${fault}: this call takes { ${names.join(', ')} }`)
 }

@@ -77,7 +77,10 @@ export class Member implements AsyncDisposable {
     this.#join = join
     this.#running = this.#stayInGroup()
       .catch((error: unknown) => void (this.#failure = error))
-      .finally(() => this.changes.notify())
+      .finally(() => {
+        clearInterval(this.#timer)
+        this.changes.notify()
+      })
   }
 
   get bufferedRecords(): number {

@@ -5,7 +5,7 @@
 
 import { type Delivery, QueueService } from '../v1/queue_pb.js'
 import { type Connection, STOP_TIMEOUT_MS } from './connection.ts'
-import { messageOf } from './errors.ts'
+import { messageOf, UnavailableError } from './errors.ts'
 
 export const JOBS_PER_CALL_MAX = 1_000
 /** Each error text needs a call of its own. */
@@ -17,6 +17,8 @@ export type Outcome = 'done' | { error: string; deadLetter: boolean } | { retryA
 export class Outbox {
   readonly #connection: Connection
   readonly #stopped: AbortSignal
+  /** Ends the calls that began before the stop. */
+  readonly #overdue = new AbortController()
   readonly #onSent: () => void
   /** The waiting jobs of each running call. A partition without a leader holds up no other. */
   readonly #kinds = new Map<string, Delivery[]>()
@@ -27,6 +29,8 @@ export class Outbox {
     this.#connection = connection
     this.#stopped = stopped
     this.#onSent = onSent
+    const giveUp = (): void => this.#overdue.abort(new UnavailableError('the worker has stopped'))
+    stopped.addEventListener('abort', () => setTimeout(giveUp, STOP_TIMEOUT_MS).unref())
   }
 
   /** True if further jobs would pile up here until their leases end. */
@@ -58,7 +62,8 @@ export class Outbox {
   async #report(jobs: Delivery[], outcome: Outcome): Promise<void> {
     const connection = this.#connection
     const receipts = jobs.map((job) => job.receipt)
-    const options = { timeoutMs: this.#stopped.aborted ? STOP_TIMEOUT_MS : undefined }
+    const { signal } = this.#overdue
+    const options = this.#stopped.aborted ? { timeoutMs: STOP_TIMEOUT_MS } : { signal }
     const warn = (job: Delivery, cause: string): void =>
       connection.settings.logger.warn(`quipu: ${nameOf(job)} may run again, because ${cause}`)
     try {

@@ -83,6 +83,10 @@ export function encode<T>(record: ProducerRecord<T>, codec: Codec<unknown, T>): 
   if (record?.value === undefined) {
     throw new InvalidArgumentError('a record needs a value: send { value }, or null as a tombstone')
   }
+  // A record that was read, and is sent again, has both.
+  if ('partition' in record && !('offset' in record)) {
+    throw new InvalidArgumentError('the partition is an option: send(record, { partition })')
+  }
   const { key, value, headers = [], eventTime, delayMs } = record
   const encoded = create(LogRecordSchema)
   if (key != null) encoded.key = bytesOf('the key', key)

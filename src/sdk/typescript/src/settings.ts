@@ -94,6 +94,9 @@ export class Settings {
 }
 
 function parseServers(servers: string): string[] {
+  if (typeof servers !== 'string') {
+    throw new InvalidArgumentError('the servers must be one string, as "log-1:7401,log-2:7401"')
+  }
   if (/@|quipu_\S+_[\da-f]{16}|eyJ|whsec_|PRIVATE KEY/.test(servers)) {
     throw new InvalidArgumentError('invalid server: use HOST:PORT, without a user or a secret')
   }

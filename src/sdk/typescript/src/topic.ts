@@ -5,7 +5,7 @@ import type { MessageInitShape } from '@bufbuild/protobuf'
 import { LogService, type ProduceRequestSchema } from '../v1/log_pb.js'
 import type { LogRecord } from '../v1/record_pb.js'
 import { type BatchOptions, consume, type ConsumeOptions } from './consumer.ts'
-import { checked, InvalidArgumentError, OutcomeUnknownError } from './errors.ts'
+import { checked, checkOptions, InvalidArgumentError, OutcomeUnknownError } from './errors.ts'
 import { formatPosition, parsePosition } from './position.ts'
 import { Delivery, Producer, type ProducerOptions } from './producer.ts'
 import { type FollowOptions, Reader, type ReplayOptions } from './reader.ts'
@@ -15,6 +15,9 @@ import { DELIVERY_TIMEOUT_MS_MAX, type Session } from './session.ts'
 import { within } from './waiting.ts'
 
 const FETCH_LATEST = LogService.method.fetchLatest
+const SEND = ['partition', 'messageId', 'signal'] as const
+const FOLLOW = ['start', 'position', 'key', 'partitions', 'signal'] as const
+const CONSUME = ['group', 'moreTopics', 'start', 'processingTimeoutMs', 'onGap', 'signal'] as const
 const PRODUCER_EPOCH_MAX = 2 ** 15 - 1
 
 export interface SendOptions {
@@ -54,6 +57,7 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
 
   /** Stores a record once, and waits for it. Concurrent calls share their batches. */
   async send(record: ProducerRecord<Written>, options: SendOptions = {}): Promise<RecordMetadata> {
+    checkOptions(options, ...SEND)
     const encoded = encode(record, this.#codec)
     const { partition, messageId, signal } = options
     if (messageId !== undefined) return (await this.#store([encoded], {}, options))[0]!
@@ -78,6 +82,7 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
     records: ProducerRecord<Written>[],
     options: Condition & SendOptions,
   ): Promise<RecordMetadata[]> {
+    checkOptions(options, 'unchangedSince', 'ifAbsent', ...SEND)
     const { unchangedSince, ifAbsent = false } = options
     if (records.length === 0 || ifAbsent === (unchangedSince !== undefined)) {
       throw new InvalidArgumentError('append needs records, and either unchangedSince or ifAbsent')
@@ -89,6 +94,7 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
 
   /** Returns a producer, which sends many records without waiting for each. */
   async producer(options: ProducerOptions = {}): Promise<Producer<Written>> {
+    checkOptions(options, 'bufferBytes', 'deliveryTimeoutMs')
     const { bufferBytes = 32 << 20, deliveryTimeoutMs = 120_000 } = options
     checked('bufferBytes', bufferBytes, 0)
     checked('deliveryTimeoutMs', deliveryTimeoutMs, 1, DELIVERY_TIMEOUT_MS_MAX)
@@ -113,6 +119,7 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
 
   /** Reads stored records. The loop is complete if it ends without an error. */
   replay(options: ReplayOptions = {}): Reader<Read> {
+    checkOptions(options, ...FOLLOW, 'end', 'inKeyPartition')
     const end = options.end ?? 'latest'
     return new Reader(this.#session, this.name, this.#codec, { ...options, end })
   }
@@ -122,6 +129,7 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
    * record that is sent after the promise has resolved.
    */
   async follow(options: FollowOptions = {}): Promise<Reader<Read>> {
+    checkOptions(options, ...FOLLOW)
     const endless = { ...options, end: undefined }
     return new Reader(this.#session, this.name, this.#codec, endless).begin()
   }
@@ -131,12 +139,14 @@ export class Topic<Read = Buffer, Written = Read extends Buffer ? Data : Read> {
    * a record is repeated after `break`, `return` or an exception, and committed after a stop.
    */
   consume(options: ConsumeOptions): AsyncGenerator<ConsumerRecord<Read>, void> {
+    checkOptions(options, ...CONSUME)
     const single = { ...options, maxRecords: 1 }
     return consume(this.#session, this.name, this.#codec, single, (records) => records[0]!)
   }
 
   /** Like `consume`, but commits whole batches. A batch can mix partitions. */
   consumeBatches(options: BatchOptions): AsyncGenerator<ConsumerRecord<Read>[], void> {
+    checkOptions(options, ...CONSUME, 'maxRecords', 'maxWaitMs')
     return consume(this.#session, this.name, this.#codec, options, (records) => records)
   }
 

@@ -7,10 +7,11 @@
  */
 
 import { randomBytes } from 'node:crypto'
+import { inspect } from 'node:util'
 
 import { type Delivery, QueueService } from '../v1/queue_pb.js'
 import { type Connection, STOP_TIMEOUT_MS } from './connection.ts'
-import { checked, messageOf, QuipuError } from './errors.ts'
+import { checked, InvalidArgumentError, messageOf, QuipuError } from './errors.ts'
 import { JOBS_PER_CALL_MAX, nameOf, Outbox, type Outcome } from './outbox.ts'
 import { type Codec, type ConsumerRecord, decode } from './records.ts'
 import { Changes } from './waiting.ts'
@@ -94,6 +95,9 @@ export class Worker<T> {
     handler: Handler<T>,
     options: WorkOptions<T> & { codec: Codec<T, never>; signal: AbortSignal },
   ) {
+    if (typeof handler !== 'function') {
+      throw new InvalidArgumentError('the handler is no function: work(queue, handler, options)')
+    }
     const { codec, concurrency = 1, prefetch = 256, processingTimeoutMs = 1_800_000 } = options
     const { leaseMs = Math.min(processingTimeoutMs, 30_000) } = options
     if (processingTimeoutMs !== Infinity) checked('processingTimeoutMs', processingTimeoutMs, 1_000)
@@ -222,7 +226,7 @@ export class Worker<T> {
       this.#outbox.push(delivery, { retryAfterMs: failure.afterMs })
     } else {
       const error = messageOf(failure).slice(0, 200).toWellFormed()
-      const details = (failure instanceof Error && failure.stack) || error
+      const details = inspect(failure)
       this.#warn(`${nameOf(delivery)} has failed in attempt ${delivery.attempt}: ${details}`)
       this.#outbox.push(delivery, { error, deadLetter: failure instanceof Reject })
     }

@@ -1,7 +1,9 @@
 // The features of the library against a real node.
 
 import assert from 'node:assert/strict'
+import { spawn } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
+import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { after, test } from 'node:test'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -38,6 +40,46 @@ async function newQueue(values) {
 
 const valuesOf = (records) => Array.fromAsync(records, (record) => record.value)
 const noise = (length) => randomBytes(length / 2).toString('hex')
+
+test('mistakes that only a compiler would find are named', async () => {
+  const topic = await newTopic()
+  for (const [call, message] of [
+    [() => client.createTopic('t', { numPartitions: 3 }), /no option numPartitions.*partitions/],
+    [() => client.createQueue('q'), /must be an object.*topics/],
+    [() => client.work('q', {}, () => {}), /must be an object/],
+    [() => client.work('q', () => {}, { concurrency: '8' }), /not '8'/],
+    [() => client.topic('t', quipu.json), /json\(\)/],
+    [() => topic.consume({ groupId: 'g' }), /no option groupId/],
+    [() => topic.send({ value: 'v', partition: 0 }), /send\(record, { partition }\)/],
+    [() => quipu.connect([server.address]), /one string/],
+  ]) {
+    await assert.rejects(async () => call(), { name: 'InvalidArgumentError', message })
+  }
+})
+
+test('a handler can throw any value', async () => {
+  const queue = await newQueue(['a', 'b'])
+  const stopping = new AbortController()
+  const failures = [Object.create(null), new Error('outer', { cause: 'the inner cause' })]
+  const handler = () => {
+    if (failures.length === 1) stopping.abort()
+    throw failures.shift()
+  }
+  await client.work(queue, handler, { signal: stopping.signal })
+  assert.match(logged.join(), /null prototype[^]*the inner cause/)
+})
+
+test('a program ends although it has left a consumer suspended', async () => {
+  const { name } = await newTopic({}, ['a'])
+  const program = `
+    import { connect } from '${new URL('../src/index.ts', import.meta.url)}'
+    const client = await connect('${server.address}', { tls: false, timeoutMs: 5000 })
+    await client.topic('${name}').consume({ group: '${name}' }).next()
+    await client.close()`
+  const options = { timeout: 60_000, stdio: 'ignore' }
+  const child = spawn(process.execPath, ['--input-type=module', '--eval', program], options)
+  assert.deepEqual(await once(child, 'exit'), [0, null])
+})
 
 test('positions have the text form of all libraries', () => {
   const file = new URL('../../../../proto/positions.json', import.meta.url)
