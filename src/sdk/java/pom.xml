@@ -11,7 +11,8 @@
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <protos>${project.basedir}/../../../proto</protos>
     <grpc.version>1.86.0</grpc.version>
-    <protobuf.version>4.37.1</protobuf.version>
+    <!-- Generated code refuses an older runtime, and Spring Boot chooses the runtime's version. -->
+    <protobuf.version>4.33.2</protobuf.version>
     <slf4j.version>2.0.20</slf4j.version>
   </properties>
   <dependencies>

@@ -42,6 +42,16 @@ final class Admin {
     }
   }
 
+  static void findQueue(Connection connection, String name) {
+    var request = DescribeGroupRequest.newBuilder().setGroup(name).build();
+    try {
+      connection.call(GroupServiceGrpc.getDescribeGroupMethod(), request);
+    } catch (QuipuException.NotFound e) {
+      String text = "the queue " + name + " does not exist: create it with createQueue";
+      throw new QuipuException.NotFound(text, e.reason(), e);
+    }
+  }
+
   /** Creates an object. {@code check} succeeds if an existing one can stand for it. */
   private static <I extends Message> void createOnce(
       Connection connection,

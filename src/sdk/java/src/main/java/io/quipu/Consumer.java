@@ -105,19 +105,19 @@ public final class Consumer<T> {
         });
   }
 
-  /** Returns the loop for the present settings. */
+  /** Creates the group unless it exists, and returns the loop for the present settings. */
   private <E extends Exception> Handler<CancellableContext, E> loop(
       int max, Handler<Member, E> deliver) {
     ConsumeJoin request = join.build();
     long waitMs = Errors.checked("maxWait", maxWait, 0, request.getProcessingTimeoutMs() / 2);
     var gapHandler = onGap;
+    try {
+      Admin.ensureGroup(session.connection, request, session.stopped);
+    } catch (QuipuException e) {
+      if (session.isStopped || Thread.currentThread().isInterrupted()) return _ -> {};
+      throw e;
+    }
     return stopped -> {
-      try {
-        Admin.ensureGroup(session.connection, request, stopped);
-      } catch (QuipuException e) {
-        if (stopped.isCancelled() || Thread.currentThread().isInterrupted()) return;
-        throw e;
-      }
       try (Member member = new Member(session.connection, request, stopped)) {
         while (member.next(max, waitMs)) {
           if (member.gap != null) gapHandler.accept(member.gap);

@@ -106,6 +106,7 @@ final class Link {
     private final String token;
     private final CancellableContext context;
     private volatile boolean isCancelled;
+    private volatile boolean isClosed;
 
     WatchedCall(ClientCall<I, O> call, String token, CancellableContext context) {
       super(call);
@@ -129,6 +130,7 @@ final class Link {
 
             @Override
             public void onClose(Status status, Metadata trailers) {
+              isClosed = true;
               calls.remove(context);
               boolean isWanted =
                   isCancelled || (context.isCancelled() && context.cancellationCause() != SILENT);
@@ -144,7 +146,8 @@ final class Link {
     @Override
     public void cancel(String message, Throwable cause) {
       isCancelled = true;
-      super.cancel(message, cause);
+      // The threads of the channel may have ended with its last call.
+      if (!isClosed) super.cancel(message, cause);
     }
   }
 }

@@ -1,6 +1,7 @@
 package io.quipu;
 
 import io.grpc.Context;
+import io.grpc.Context.CancellableContext;
 import io.quipu.v1.AckRequest;
 import io.quipu.v1.Delivery;
 import io.quipu.v1.NackRequest;
@@ -21,6 +22,8 @@ final class Outbox {
 
   private final Connection connection;
   private final Context stopped;
+  /** Ends the calls that began before the stop. */
+  private final CancellableContext overdue;
   private final Runnable onSent;
   /** The waiting jobs of each running call. A partition without a leader holds up no other. */
   private final Map<Kind, List<Delivery>> kinds = new HashMap<>();
@@ -32,7 +35,14 @@ final class Outbox {
   Outbox(Connection connection, Context stopped, Runnable onSent) {
     this.connection = connection;
     this.stopped = stopped;
+    this.overdue = connection.closed.withCancellation();
     this.onSent = onSent;
+    stopped.addListener(
+        _ -> {
+          connection.clock.sleep(Connection.STOP_TIMEOUT_MS, overdue);
+          overdue.cancel(null);
+        },
+        connection.clock::start);
   }
 
   static String nameOf(Delivery job) {
@@ -94,8 +104,9 @@ final class Outbox {
 
   /** Returns the lost receipts. */
   private List<String> send(List<String> receipts, NackRequest nack) {
-    long ms = stopped.isCancelled() ? Connection.STOP_TIMEOUT_MS : connection.settings.timeoutMs();
-    Context signal = connection.closed;
+    boolean isStopped = stopped.isCancelled();
+    long ms = isStopped ? Connection.STOP_TIMEOUT_MS : connection.settings.timeoutMs();
+    Context signal = isStopped ? connection.closed : overdue;
     if (nack == null) {
       var request = AckRequest.newBuilder().addAllReceipts(receipts).build();
       return connection.call(QueueServiceGrpc.getAckMethod(), request, ms, signal).getLostList();

@@ -65,8 +65,9 @@ public final class Worker<T> {
     Loop.runHere(session, loop(handler));
   }
 
-  /** Like {@link #run}, in the background. A failure is also logged as an error. */
+  /** Like {@link #run}, in the background once the queue is found. A later failure is logged. */
   public Loop runAsync(Handler<Job<T>, ?> handler) {
+    Admin.findQueue(session.connection, queue);
     return new Loop(session, "worker " + queue, loop(handler));
   }
 

@@ -27,6 +27,12 @@ final class WorkerTest extends WithServer {
   private final BlockingQueue<String> seen = new LinkedBlockingQueue<>();
 
   @Test
+  void aBackgroundWorkerDoesNotStartWithoutItsQueue() {
+    var error = assertThrows(QuipuException.NotFound.class, () -> worker.runAsync(_ -> {}));
+    assertTrue(error.getMessage().contains("createQueue"), error.getMessage());
+  }
+
+  @Test
   void jobsAreRetriedPostponedAndRejected() throws InterruptedException {
     createQueue("fail", "later", "reject");
     CompletableFuture<Void> postponed = new CompletableFuture<>();
