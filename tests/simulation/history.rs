@@ -82,6 +82,20 @@ async fn the_latest_record_has_the_position_for_the_next_one() {
 }
 
 #[apply(simulated)]
+async fn the_clocks_are_compared_in_each_partition() {
+    let (_cluster, client) = start(10).await;
+    for partition in 0..10 {
+        let event_time_ms = (partition == 9).then(|| now_ms() - HOUR_MS);
+        let records = [ProducerRecord { event_time_ms, ..ProducerRecord::default() }];
+        let append = Append { partition: Some(partition), ..Append::new(TOPIC, &records) };
+        client.append(append).await.unwrap();
+    }
+    let spec = Some(OffsetSpec::TimeMs(now_ms() - 2 * HOUR_MS).into());
+    let request = ListOffsetsRequest { topic: TOPIC.into(), spec, ..Default::default() };
+    assert!(client.call(request).await.unwrap().warning.contains("name the clock"));
+}
+
+#[apply(simulated)]
 async fn event_times_select_records_and_an_unnamed_clock_is_questioned() {
     let (cluster, client) = start(1).await;
     let now_ms = now_ms();

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use quipu_protocol::batch::{Scratch, plain_bytes};
 use quipu_protocol::proto::v1::{FetchRequest, PartitionOffset};
 use tokio::time::Instant;
@@ -18,9 +19,9 @@ use crate::peer::RequestContext;
 
 /// The difference between the two times of a record from which they count as different clocks.
 const DIFFERENCE_MIN: Duration = Duration::from_secs(15 * 60);
-/// The number of partitions from which records are compared.
-const PARTITIONS_MAX: usize = 8;
-const SAMPLE_BYTES: u32 = 64 << 10;
+/// The number of partitions that are sampled at the same time.
+const CONCURRENT_SAMPLES: usize = 8;
+const SAMPLE_BYTES: u32 = 16 << 10;
 /// The time limit for the comparison. Its records may be in a bucket that does not answer.
 const TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -35,12 +36,11 @@ pub(crate) async fn compare(
     let deadline = Instant::now() + TIME_MAX.min(call.time_left() / 2);
     let call = RequestContext { deadline, ..call.for_node() };
     found.retain(|(_, at)| at.offset < at.high_watermark);
-    for (target, at) in found.into_iter().take(PARTITIONS_MAX) {
-        let Some(difference) = median_difference(context, topic, target, at.offset, call).await
-        else {
-            continue;
-        };
-        if difference >= DIFFERENCE_MIN {
+    let mut differences = stream::iter(found)
+        .map(|(target, at)| median_difference(context, topic, target, at.offset, call))
+        .buffered(CONCURRENT_SAMPLES);
+    while let Some(difference) = differences.next().await {
+        if let Some(difference) = difference.filter(|it| *it >= DIFFERENCE_MIN) {
             let difference = Duration::from_secs(difference.as_secs() / 60 * 60);
             return Some(format!(
                 "the time was compared with the times at which {topic} stored its records, but \
