@@ -62,7 +62,8 @@ pub(super) fn time_of(spec: OffsetSpec) -> Option<i64> {
         OffsetSpec::TimeMs(time_ms)
         | OffsetSpec::AppendTimeMs(time_ms)
         | OffsetSpec::EventTimeMs(time_ms)
-        | OffsetSpec::FutureTimeMs(time_ms) => Some(time_ms),
+        | OffsetSpec::FutureTimeMs(time_ms)
+        | OffsetSpec::FutureEventTimeMs(time_ms) => Some(time_ms),
         OffsetSpec::Earliest | OffsetSpec::Latest | OffsetSpec::Offset(_) => None,
     }
 }
@@ -87,6 +88,7 @@ impl Consent {
             OffsetSpec::TimeMs(ms) | OffsetSpec::AppendTimeMs(ms) if self.allow_future => {
                 OffsetSpec::FutureTimeMs(ms)
             }
+            OffsetSpec::EventTimeMs(ms) if self.allow_future => OffsetSpec::FutureEventTimeMs(ms),
             start => start,
         }
     }

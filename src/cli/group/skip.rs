@@ -1,6 +1,6 @@
 //! `quipu group skip`: passes the record at which a group is stuck.
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use quipu_client::{Client, ConsumerConfig, Event, GroupStart, OffsetSpec, Record};
 use quipu_engine::group::subscription::matches;
 use quipu_protocol::advice;
@@ -16,6 +16,8 @@ use crate::record_json::line;
 
 /// The number of partitions that an error lists.
 const LISTED_MAX: usize = 10;
+const LATER_RECORD: &str = "a member that crashes does not commit its last records: if its log \
+                            names a later offset, use --offset";
 
 /// The options of `quipu group skip`.
 #[derive(Debug, clap::Args)]
@@ -26,6 +28,9 @@ pub(super) struct Skip {
     /// The partition, which `quipu doctor` names [default: the only one with unread records]
     #[arg(long, value_name = "T[:P]", value_parser = parse_partitions)]
     topic: Option<TopicPartitions>,
+    /// The record, which is skipped with all before it [default: the group's next one]
+    #[arg(long)]
+    offset: Option<u64>,
     /// Print the record without skipping it
     #[arg(long)]
     dry_run: bool,
@@ -45,7 +50,13 @@ impl Skip {
             ));
         }
         let stuck = self.find_partition(client, Vec::from_iter(self.topic.clone())).await?;
-        let record = first_record(client, &stuck, filter_of(&group, &stuck.topic)?).await?;
+        let next = stuck.next_offset.max(stuck.log_start_offset);
+        let from = self.offset.unwrap_or(next);
+        ensure!(from >= next, "{name} has passed offset {from}, and continues at {next}");
+        let record = first_record(client, &stuck, from, filter_of(&group, &stuck.topic)?).await?;
+        if self.offset.is_some_and(|offset| offset != record.offset) {
+            bail!("{name} gets no record at offset {from}; the next one is at {}", record.offset);
+        }
         output.json_line(&line(&record))?;
         output.flush()?;
         if self.dry_run {
@@ -53,7 +64,12 @@ impl Skip {
         }
         let GroupOffset { topic, partition, next_offset, .. } = stuck;
         let place = format!("offset {} of {topic}/{partition}", record.offset);
-        let loss = format!("the group {name} will never get this record, {place}");
+        let loss = if from == next {
+            tell(LATER_RECORD);
+            format!("the group {name} will never get this record, {place}")
+        } else {
+            format!("the group {name} will never get the records from offset {next} to {place}")
+        };
         self.confirmation.request(async || Ok(Some(loss.clone()))).await?;
         let partitions = vec![TopicPartitions { topic, partitions: vec![partition] }];
         // A reset to this offset would otherwise move the group back.
@@ -91,7 +107,8 @@ impl Skip {
                 behind.len()
             );
         }
-        behind.pop().with_context(|| format!("{name} has no unread record to skip"))
+        let place = if self.topic.is_some() { " in this part of its topics" } else { "" };
+        behind.pop().with_context(|| format!("{name} has no unread record to skip{place}"))
     }
 }
 
@@ -103,13 +120,14 @@ fn filter_of(group: &Group, topic: &str) -> anyhow::Result<Option<Filter>> {
     Ok(found.filter(|it| !it.filter.is_empty()).map(|it| it.filter.parse()).transpose()?)
 }
 
-/// Returns the first record that the group gets in a partition.
+/// Returns the first record that the group gets in a partition, from an offset on.
 async fn first_record(
     client: &Client,
     at: &GroupOffset,
+    offset: u64,
     filter: Option<Filter>,
 ) -> anyhow::Result<Record> {
-    let start = OffsetSpec::Offset(at.next_offset.max(at.log_start_offset));
+    let start = OffsetSpec::Offset(offset);
     let partitions = vec![(at.partition, start)];
     let mut replay =
         client.replay(ConsumerConfig { partitions, ..ConsumerConfig::new(&at.topic, start) });

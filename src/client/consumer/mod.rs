@@ -58,6 +58,8 @@ pub enum OffsetSpec {
     EventTimeMs(i64),
     /// Like `TimeMs`, but accepts a time in the future. It skips all existing records.
     FutureTimeMs(i64),
+    /// Like `EventTimeMs`, but accepts a time in the future.
+    FutureEventTimeMs(i64),
 }
 
 /// The configuration of a [`Consumer`].
@@ -486,9 +488,12 @@ impl From<OffsetSpec> for api::OffsetSpec {
                 Spec::TimeMs(time_ms)
             }
             OffsetSpec::AppendTimeMs(time_ms) => Spec::AppendTimeMs(time_ms),
-            OffsetSpec::EventTimeMs(time_ms) => Spec::EventTimeMs(time_ms),
+            OffsetSpec::EventTimeMs(time_ms) | OffsetSpec::FutureEventTimeMs(time_ms) => {
+                Spec::EventTimeMs(time_ms)
+            }
         };
-        let allow_future_time = matches!(start, OffsetSpec::FutureTimeMs(_));
+        let allow_future_time =
+            matches!(start, OffsetSpec::FutureTimeMs(_) | OffsetSpec::FutureEventTimeMs(_));
         Self { spec: Some(spec), allow_future_time }
     }
 }

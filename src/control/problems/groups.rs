@@ -89,8 +89,8 @@ pub(super) fn of_crash_loop(state: &State, found: &CrashLoop) -> Option<Finding>
         found.offset, found.starts
     );
     let remedy = advice!(
-        "see their logs: they may crash at a record. `quipu group skip {name} --topic {place}` \
-         shows the first one, and skips it if you confirm",
+        "see their logs: they may crash at this record or at a later one. `quipu group skip {name} \
+         --topic {place}` shows the record, or the one at --offset, and skips it if you confirm",
         name,
         place = format!("{topic}:{partition}")
     );

@@ -31,6 +31,8 @@ async fn the_last_records_of_a_key_are_printed_and_a_copy_keeps_their_times() {
     nodes.create("copy", 1, 1).await;
     nodes.run(&["topic", "import", "copy", file.to_str().unwrap()]);
     assert_eq!(stdout(&consume(&["copy", "--from", "event:2d", "--until", "event:1d"])), "1,");
+    let future = ["copy", "--from", "event:2099-01-01", "--until-end", "--allow-future"];
+    assert!(!consume(&future[..4]).status.success() && consume(&future).status.success());
     let unnamed = consume(&["copy", "--from", "2d", "--until", "1d"]);
     assert_eq!(stderr(&unnamed).matches("name the clock").count(), 2, "{unnamed:?}");
     let named = consume(&["copy", "--from", "append:2d", "--until", "append:now"]);
@@ -39,7 +41,7 @@ async fn the_last_records_of_a_key_are_printed_and_a_copy_keeps_their_times() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn skip_prints_the_next_record_of_a_group_and_passes_it_after_a_confirmation() {
-    let nodes = with_keys(&["other", "poison", "cup"]).await;
+    let nodes = with_keys(&["other", "poison", "good", "bad", "cup"]).await;
     let create = ["group", "create", "billing", "--topic", "orders", "--from", "earliest"];
     nodes.run(&[&create[..], &["--filter", "key <> 'other'"]].concat());
     let skip = |args: &[&str]| nodes.try_run(&[&["group", "skip", "billing"], args].concat());
@@ -48,6 +50,8 @@ async fn skip_prints_the_next_record_of_a_group_and_passes_it_after_a_confirmati
         assert!(stdout(&output).contains(r#""offset":1,"#), "{output:?}");
         assert_eq!(output.status.success(), succeeds, "{output:?}");
     }
+    assert!(stderr(&skip(&["--offset", "1", "--yes"])).contains("continues at 2"));
+    assert!(stdout(&skip(&["--offset", "3", "--yes"])).contains(r#""key":"bad""#));
     let rest = nodes.try_run(&["consume", "--group", "billing", "--until-end", "-o", "%k"]);
     assert_eq!(stdout(&rest), "cup");
     assert!(stderr(&skip(&["--yes"])).contains("no unread record"));
