@@ -51,8 +51,7 @@ fn json_of(message: &DynamicMessage) -> Json {
             (Value::Map(entries), Kind::Message(kind)) => {
                 let kind = kind.map_entry_value_field().kind();
                 let entry = |(key, value): (&prost_reflect::MapKey, _)| {
-                    let key = key
-                        .as_u64()
+                    let key = (key.as_u64().or(key.as_u32().map(u64::from)))
                         .map_or_else(|| key.as_str().unwrap().to_owned(), |n| n.to_string());
                     (key, value_of(value, &kind))
                 };

@@ -269,7 +269,7 @@ fn no_line_is_wider_than_the_limit_of_the_formatter() {
     let mut paths = ["benches", "proto", "src", "tests"].map(|name| root.join(name)).to_vec();
     let mut breaches = Vec::new();
     while let Some(path) = paths.pop() {
-        if path.is_dir() && !path.ends_with("target") {
+        if path.is_dir() && !path.ends_with("target") && !path.ends_with("node_modules") {
             paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
         } else if path.extension().is_some_and(|ending| ending == "rs" || ending == "proto") {
             for (n, line) in fs::read_to_string(&path).unwrap().lines().enumerate() {

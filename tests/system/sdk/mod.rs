@@ -18,8 +18,7 @@ pub(crate) const RUN_TYPESCRIPT: &str = r#"exec node "$ROOT/tests/system/sdk/dri
 pub(crate) const BUILD_JAVA: &str = r#"
     ln --symbolic --force "$ROOT"/src/sdk/java/target/{quipu-*.jar,dependency/*.jar} .
     javac -d . -cp './*' "$ROOT/tests/system/sdk/Driver.java""#;
-pub(crate) const RUN_JAVA: &str =
-    r#"exec java -Xmx256m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC \
+pub(crate) const RUN_JAVA: &str = r#"exec java -Xmx256m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC \
     --enable-native-access=ALL-UNNAMED -cp '.:./*' Driver "$@""#;
 
 async fn build(directory: &'static str, script: &str, run: &'static str, tasks: Tasks) -> Program {
