@@ -38,7 +38,7 @@ pub enum Condition<'a> {
     /// No record with the key follows the position of a reader. If the records have no key, no
     /// record at all may follow it.
     UnchangedSince(&'a Position),
-    /// The key has no record, or its last record is a tombstone. The node scans the partition.
+    /// The key has no record, or its last record is a tombstone.
     KeyAbsent,
 }
 

@@ -35,8 +35,7 @@ type Condition struct {
 // key, no record at all may follow it.
 func UnchangedSince(position Position) Condition { return Condition{since: &position} }
 
-// IfAbsent requires that the key has no record, or that its last record is a tombstone. The node
-// scans the whole partition.
+// IfAbsent requires that the key has no record, or that its last record is a tombstone.
 func IfAbsent() Condition { return Condition{ifAbsent: true} }
 
 // Send stores one record exactly once, and returns its offset once it is acknowledged. For many

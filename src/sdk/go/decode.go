@@ -127,6 +127,8 @@ func (r *response) decodeData(encoded []byte, received *[]byte) error {
 			last.bytes += b.bytes
 		case 3:
 			data.NextOffset = f.integer
+		case 4:
+			data.HighWatermark = f.integer
 		case 5:
 			data.CreditUsedBytes = uint32(f.integer)
 		case 6:

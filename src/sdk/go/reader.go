@@ -17,8 +17,11 @@ type ReaderConfig struct {
 	// Start is the first record of each partition. The default is [Earliest] for Replay, and
 	// [Latest] for Follow. To continue an earlier read, use [AtPosition].
 	Start Place
-	// Key selects the records with this key. The node still scans all records. Nil means all.
+	// Key selects the records with this key. Nil means all.
 	Key []byte
+	// InKeyPartition lets Replay read only the partitions in which the hash of Key places it. That
+	// is faster, but misses records whose producers have chosen the partition.
+	InKeyPartition bool
 	// End is where Replay stops, exclusive. The default is [Latest], which includes all records
 	// that were stored before the call. It must be the zero value for Follow.
 	End Place
@@ -26,6 +29,16 @@ type ReaderConfig struct {
 	Partitions []int
 	// ReuseRecords lets each iteration overwrite the previous record: see [ConsumerConfig].
 	ReuseRecords bool
+}
+
+// Batch contains records of one partition. See [Reader.Batches].
+type Batch struct {
+	// Records is empty if the batch only says that the reader has caught up.
+	Records []Record
+	// Position is the position after these records.
+	Position Position
+	// IsCaughtUp is true if the reader knows of no further record in any partition.
+	IsCaughtUp bool
 }
 
 // Reader reads a topic without a group. The records of each partition are in order. A Reader is not
@@ -44,12 +57,16 @@ type Reader struct {
 	current  *chunk
 	// returned is the number of records of current that the loop has received.
 	returned int
-	// ends has the end offset of each partition. It is empty before the first response.
+	// ends has the end or the high watermark of each partition. It is empty before the first
+	// response.
 	ends     map[uint32]uint64
 	activeAt time.Time
 	pauses   *retries
 	err      error
 }
+
+// chunkLoop passes the records of a chunk to a loop. An empty chunk announces a new position.
+type chunkLoop func(context.Context, *chunk) (continues bool, err error)
 
 // Replay returns a reader of stored records. Its loop is complete if it ends without an error.
 //
@@ -69,7 +86,8 @@ func (c *Client) Replay(ctx context.Context, config ReaderConfig) *Reader {
 func (c *Client) Follow(ctx context.Context, config ReaderConfig) *Reader {
 	r := c.newReader(ctx, config, false)
 	if r.err == nil {
-		r.err = r.read(nil)
+		// The first response fixes the start offsets.
+		r.err = r.read(func(context.Context, *chunk) (bool, error) { return false, nil })
 	}
 	return r
 }
@@ -97,6 +115,7 @@ func newAssign(config ReaderConfig, hasEnd bool) (assign *pb.ConsumeAssign, err 
 	assign = &pb.ConsumeAssign{
 		Topic:          config.Topic,
 		Key:            config.Key,
+		InKeyPartition: config.InKeyPartition,
 		StoredBatches:  true,
 		Decompress:     true,
 		AcceptedCodecs: acceptedCodecs,
@@ -129,10 +148,45 @@ func newAssign(config ReaderConfig, hasEnd bool) (assign *pb.ConsumeAssign, err 
 func (r *Reader) Records() iter.Seq2[*Record, error] {
 	return func(yield func(*Record, error) bool) {
 		if r.err == nil {
-			r.err = r.read(yield)
+			r.err = r.readRecords(yield)
 		}
 		yieldError(r.client, yield, r.err)
 	}
+}
+
+// Batches is like [Reader.Records], but returns the records as they arrive, with the moments at
+// which a projection should commit. Every record is in a batch that has caught up, or is followed
+// by one once the backlog ends.
+func (r *Reader) Batches() iter.Seq2[*Batch, error] {
+	return func(yield func(*Batch, error) bool) {
+		wasCaughtUp := false
+		yieldBatch := func(ctx context.Context, c *chunk) (bool, error) {
+			if ctx.Err() != nil {
+				return false, ctx.Err()
+			}
+			r.returned = c.count
+			r.notePosition()
+			isCaughtUp := r.isCaughtUp()
+			if c.count == 0 && (wasCaughtUp || !isCaughtUp) {
+				return true, nil
+			}
+			wasCaughtUp = isCaughtUp
+			return yield(&Batch{c.records, r.Position(), isCaughtUp}, nil), nil
+		}
+		if r.err == nil {
+			r.err = r.read(yieldBatch)
+		}
+		yieldError(r.client, yield, r.err)
+	}
+}
+
+func (r *Reader) isCaughtUp() bool {
+	for partition, end := range r.ends {
+		if r.position.Offsets[partition] < end {
+			return false
+		}
+	}
+	return true
 }
 
 // Position returns the position after the returned records, for [AtPosition] and [UnchangedSince].
@@ -152,9 +206,24 @@ func (r *Reader) notePosition() {
 	}
 }
 
-// read passes records to yield, until yield returns false. Without yield, it returns as soon as the
-// start offsets are fixed.
-func (r *Reader) read(yield func(*Record, error) bool) error {
+// readRecords passes records to yield, until yield returns false.
+func (r *Reader) readRecords(yield func(*Record, error) bool) error {
+	return r.read(func(ctx context.Context, c *chunk) (bool, error) {
+		for i := range c.records {
+			if ctx.Err() != nil {
+				return false, ctx.Err()
+			}
+			r.returned++
+			if !yield(&c.records[i], nil) {
+				return false, nil
+			}
+		}
+		return true, nil
+	})
+}
+
+// read passes chunks to a loop, until that loop does not continue.
+func (r *Reader) read(loop chunkLoop) error {
 	c := r.client
 	if c.running.Err() != nil {
 		return errClientClosed
@@ -164,7 +233,7 @@ func (r *Reader) read(yield func(*Record, error) bool) error {
 	hasEnd := r.request.End != nil
 	r.activeAt = time.Now()
 	for {
-		err := r.readStream(ctx, yield)
+		err := r.readStream(ctx, loop)
 		switch {
 		case err == nil || ctx.Err() != nil && !hasEnd:
 			return nil
@@ -200,8 +269,8 @@ func (r *Reader) prepareToResume() bool {
 	return len(r.request.Partitions) > 0
 }
 
-// readStream reads one stream. It returns nil at the end of the records, or if yield returns false.
-func (r *Reader) readStream(ctx context.Context, yield func(*Record, error) bool) error {
+// readStream reads one stream. It returns nil at the end of the records, or of the loop.
+func (r *Reader) readStream(ctx context.Context, loop chunkLoop) error {
 	if len(r.ends) > 0 && !r.prepareToResume() {
 		return nil
 	}
@@ -217,9 +286,9 @@ func (r *Reader) readStream(ctx context.Context, yield func(*Record, error) bool
 			return err
 		}
 		if assigned := response.GetAssigned(); assigned != nil {
-			r.noteAssignments(assigned.Assignments)
-			if yield == nil {
-				return nil
+			r.noteAssigned(assigned)
+			if continues, err := loop(ctx, &chunk{}); !continues {
+				return err
 			}
 			continue
 		}
@@ -227,9 +296,15 @@ func (r *Reader) readStream(ctx context.Context, yield func(*Record, error) bool
 			if err := r.passGap(gapOf(r.request.Topic, int(gap.AssignmentId), gap)); err != nil {
 				return err
 			}
+			if continues, err := loop(ctx, &chunk{}); !continues {
+				return err
+			}
+		}
+		if data := response.GetData(); data != nil && r.request.End == nil {
+			r.ends[data.Partition] = data.HighWatermark
 		}
 		for _, c := range response.chunks {
-			if continues, err := r.yieldChunk(ctx, c, yield); !continues {
+			if continues, err := r.passChunk(ctx, c, loop); !continues {
 				return err
 			}
 		}
@@ -238,8 +313,8 @@ func (r *Reader) readStream(ctx context.Context, yield func(*Record, error) bool
 	}
 }
 
-func (r *Reader) yieldChunk(
-	ctx context.Context, c *chunk, yield func(*Record, error) bool,
+func (r *Reader) passChunk(
+	ctx context.Context, c *chunk, loop chunkLoop,
 ) (continues bool, err error) {
 	if err := c.decode(nil); err != nil {
 		return false, err
@@ -248,28 +323,26 @@ func (r *Reader) yieldChunk(
 	defer func() {
 		r.notePosition()
 		r.current = nil
-		c.free()
+		// The application may still use the records at which it has left the loop.
+		if continues {
+			c.free()
+		}
 	}()
-	for i := range c.records {
-		if ctx.Err() != nil {
-			return false, ctx.Err()
-		}
-		r.returned++
-		if !yield(&c.records[i], nil) {
-			// The application may still use the record at which it has left the loop.
-			c.reuses = false
-			return false, nil
-		}
-	}
-	return true, nil
+	return loop(ctx, c)
 }
 
-func (r *Reader) noteAssignments(assignments []*pb.Assignment) {
-	for _, assignment := range assignments {
+func (r *Reader) noteAssigned(assigned *pb.ConsumeAssigned) {
+	if assigned.Warning != "" {
+		r.client.log.Warn("quipu: " + assigned.Warning)
+	}
+	for _, assignment := range assigned.Assignments {
 		r.position.TopicId, r.position.Key = assignment.TopicId, r.request.Key
 		r.position.ReadingSinceMs = assignment.ReadingSinceMs
 		r.position.Offsets[assignment.Partition] = assignment.NextOffset
-		r.ends[assignment.Partition] = assignment.GetEndOffset()
+		r.ends[assignment.Partition] = assignment.HighWatermark
+		if assignment.EndOffset != nil {
+			r.ends[assignment.Partition] = *assignment.EndOffset
+		}
 	}
 }
 

@@ -139,9 +139,23 @@ func AtOffset(offset int64) Place {
 	return Place{spec: offsetSpec(uint64(offset))}
 }
 
-// AtTime is the place of the first record that the cluster stored at this time or later.
+// AtTime is the place of the first record that the cluster stored at this time or later. If the
+// event times of the records are far from it, a reader logs a warning, and a new group is refused:
+// use [AtEventTime] or [AtAppendTime] then.
 func AtTime(t time.Time) Place {
 	return Place{spec: &pb.OffsetSpec{Spec: &pb.OffsetSpec_TimeMs{TimeMs: t.UnixMilli()}}}
+}
+
+// AtAppendTime is like [AtTime], for a program that means the append time in any case.
+func AtAppendTime(t time.Time) Place {
+	spec := &pb.OffsetSpec_AppendTimeMs{AppendTimeMs: t.UnixMilli()}
+	return Place{spec: &pb.OffsetSpec{Spec: spec}}
+}
+
+// AtEventTime is the place of the first record whose event time, or else append time, is this time
+// or later.
+func AtEventTime(t time.Time) Place {
+	return Place{spec: &pb.OffsetSpec{Spec: &pb.OffsetSpec_EventTimeMs{EventTimeMs: t.UnixMilli()}}}
 }
 
 // AtPosition is the place at which an earlier [Reader] has ended. Partitions that the position

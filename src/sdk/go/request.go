@@ -159,7 +159,7 @@ func (c *Client) readInbox(box *inbox, topic string) error {
 		return replies.err
 	}
 	close(box.started)
-	return replies.read(box.deliver)
+	return replies.readRecords(box.deliver)
 }
 
 func (box *inbox) deliver(reply *Record, _ error) bool {

@@ -39,13 +39,16 @@ from ._errors import (
     StalePositionError,
     UnavailableError,
 )
-from ._position import Place, Position
+from ._position import AppendTime, EventTime, Place, Position
 from ._producer import Delivery
+from ._reader import Batch, Latest
 from ._records import Data, Gap, Headers, HeadersLike, Job, Record, RecordMetadata, TopicPartition
 from ._settings import File, Token
 
 __all__ = [
     "AlreadyExistsError",
+    "AppendTime",
+    "Batch",
     "Client",
     "ClosedError",
     "Compression",
@@ -55,6 +58,7 @@ __all__ = [
     "Data",
     "Delivery",
     "DeliveryError",
+    "EventTime",
     "FailedRecord",
     "File",
     "Gap",
@@ -62,6 +66,7 @@ __all__ = [
     "HeadersLike",
     "InvalidArgumentError",
     "Job",
+    "Latest",
     "NoReplyError",
     "NotFoundError",
     "OutcomeUnknownError",

@@ -21,7 +21,7 @@ from ._handlers import Threads
 from ._member import Member, Options, Wanted
 from ._position import Place, Position
 from ._producer import BUFFER_BYTES, Delivery, Sender, check_timeout
-from ._reader import Cursor, Pages, assign_request
+from ._reader import Batch, Cursor, Latest, Pages, assign_request
 from ._records import (
     Data,
     Gap,
@@ -274,10 +274,10 @@ class Client:
             topic: The name of the topic.
             records: The values, or `Record` objects for values with headers. At most 3.5 MiB.
             key: The key of all records. By default that of the first one.
-            unchanged_since: The position of a reader. The condition is that no record with the key
-                follows it. Without a key, no record at all may follow it.
+            unchanged_since: The position of a reader, or of `latest`. The condition is that no
+                record with the key follows it. Without a key, no record at all may follow it.
             if_absent: The condition is that the key has no record, or that its last record is a
-                tombstone. The node scans the whole partition.
+                tombstone.
             partition: The partition. By default it is chosen by key.
             message_id: Makes it safe to repeat the call after `OutcomeUnknownError`: see `send`.
 
@@ -364,6 +364,16 @@ class Client:
             raise
         return consumer
 
+    def latest(self, topic: str, key: Data, *, in_key_partition: bool = False) -> Latest:
+        """Returns the last record of a key, among all that were acknowledged before the call.
+
+        `replay` describes `in_key_partition`.
+
+        Raises:
+            NotFoundError: The topic does not exist.
+        """
+        return self._session.latest(topic, key, in_key_partition).result()
+
     def replay(
         self,
         topic: str,
@@ -372,22 +382,26 @@ class Client:
         end: Place = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
+        in_key_partition: bool = False,
     ) -> Reader:
         """Reads stored records without a group. Iterate over the result.
 
         Args:
             topic: The name of the topic.
             start: The first record: "earliest", an offset, a time, an age, or the `position` of an
-                earlier reader.
+                earlier reader. `EventTime` and `AppendTime` name the clock of a time or an age.
             end: The end, exclusive. "latest" includes all records that were stored before the call.
             partitions: The partitions to read. By default all.
-            key: Read only the records with this key. The node still scans all records.
+            key: Read only the records with this key.
+            in_key_partition: With `key`, read only the partitions in which the key's hash places
+                it. That is faster, but misses records whose producers have chosen the partition.
 
         Raises:
             NotFoundError: The topic, a partition or the start offset does not exist.
             StalePositionError: The topic cannot continue the position.
         """
-        return self._read(self._session.cursor(assign_request(topic, start, end, partitions, key)))
+        request = assign_request(topic, start, end, partitions, key, in_key_partition)
+        return self._read(self._session.cursor(request))
 
     def follow(
         self,
@@ -813,11 +827,26 @@ class Reader:
         return self
 
     def __next__(self) -> Record:
-        pages = self._pages
-        while (record := pages.take()) is None:
-            if not pages.enter(pages.next_page().result(), threading.current_thread()):
-                raise StopIteration
+        while (record := self._pages.take()) is None:
+            self._turn_page()
         return record
+
+    def batches(self) -> Iterator[Batch]:
+        """Returns the records as they arrive, with the moments at which a projection should commit.
+
+        Every record is in a batch that has caught up, or is followed by one once the backlog ends.
+        """
+        self._pages.was_caught_up = False
+        return iter(self._next_batch, None)
+
+    def _next_batch(self) -> Batch:
+        while (batch := self._pages.take_batch()) is None:
+            self._turn_page()
+        return batch
+
+    def _turn_page(self) -> None:
+        if not self._pages.enter(self._pages.next_page().result(), threading.current_thread()):
+            raise StopIteration
 
     def close(self) -> None:
         """Ends the iteration. May be called from another thread."""

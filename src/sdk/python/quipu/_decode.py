@@ -20,7 +20,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from ._records import Gap, Job, Pairs, Record, pairs_of
 from .v1.log_pb2 import ConsumeGap, ConsumeResponse
 from .v1.queue_pb2 import Delivery
-from .v1.record_pb2 import CODEC_ZSTD, Codec, LogRecord, RecordBatch
+from .v1.record_pb2 import CODEC_ZSTD, Codec, LogRecord, RecordBatch, StoredRecord
 
 # The size to which the records of a chunk decompress, unless a single batch is larger.
 _CHUNK_BYTES = 1 << 20
@@ -28,7 +28,7 @@ _CHUNK_BYTES = 1 << 20
 _SCHEMA = {
     "Response": "Data data 5",
     "Data": "uint64 assignment_id 1, Stored[] batches 2, uint64 next_offset 3, "
-    "uint32 credit_used_bytes 5, string topic 6, uint32 partition 7",
+    "uint64 high_watermark 4, uint32 credit_used_bytes 5, string topic 6, uint32 partition 7",
     "Stored": "uint64 base_offset 1, uint32 record_count 2, int64 time_ms 3, bytes batch 6",
     "EncodedRecords": "bytes[] records 2",
     "MergedRecords": "Columns records 2",
@@ -129,6 +129,7 @@ class ConsumedData:
 
     assignment_id: int
     credit_used_bytes: int
+    high_watermark: int
     chunks: list[Chunk]
 
 
@@ -154,7 +155,7 @@ def parse_response(encoded: bytes) -> ConsumedData | ConsumeResponse:
             chunks[-1].next_offset = stored.base_offset
             chunks.append(Chunk(data.topic, data.partition, data.next_offset))
         chunks[-1]._add(stored)
-    return ConsumedData(data.assignment_id, data.credit_used_bytes, chunks)
+    return ConsumedData(data.assignment_id, data.credit_used_bytes, data.high_watermark, chunks)
 
 
 def gap_of(topic: str, partition: int, gap: ConsumeGap) -> Gap:
@@ -176,6 +177,15 @@ def job_of(delivery: Delivery) -> Job:
     job.is_lost = job._is_overdue = False
     job._assignment = 0
     return job
+
+
+def record_of(topic: str, partition: int, stored: StoredRecord) -> Record:
+    """Converts a stored record."""
+    record = Record(None, topic=topic, partition=partition)
+    record.offset = stored.offset
+    record.time_ms = stored.append_time_ms
+    record.key, record.value, record._headers, record.event_time_ms = _fields(stored)
+    return record
 
 
 def decode_record(topic: str, partition: int, encoded: bytes) -> Record:
@@ -214,7 +224,9 @@ def _encoded_headers(plain: bytes) -> list[bytes]:
     return records
 
 
-def _fields(record: LogRecord) -> tuple[bytes | None, bytes | None, Pairs, int | None]:
+def _fields(
+    record: LogRecord | StoredRecord,
+) -> tuple[bytes | None, bytes | None, Pairs, int | None]:
     return (
         record.key if record.HasField("key") else None,
         record.value if record.HasField("value") else None,

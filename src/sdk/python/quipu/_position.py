@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Literal
 
@@ -12,14 +13,33 @@ from ._records import to_milliseconds
 from .v1 import log_pb2
 from .v1.log_pb2 import LOG_BOUNDARY_EARLIEST, LOG_BOUNDARY_LATEST, OffsetSpec
 
-Place = Literal["earliest", "latest"] | int | datetime | timedelta
-"""A place in a partition: one of its ends, an offset, a time, or an age."""
-
 _TEXT = re.compile(
     r"(?P<offsets>\d+:\d+(?:,\d+:\d+)*)?(?:@(?P<topic_id>[\da-fA-F-]{36}))?"
     r"(?:\.key-(?P<key>(?:[\da-fA-F]{2})*))?(?:\.since-(?P<since>\d{1,19}))?(?P<lost>\.lost)?",
     re.ASCII,
 )
+
+
+@dataclass(frozen=True)
+class EventTime:
+    """A time or an age that selects records by their event times, or else by their append times."""
+
+    time: datetime | timedelta
+
+
+@dataclass(frozen=True)
+class AppendTime:
+    """A time or an age that selects records by the times at which the cluster stored them."""
+
+    time: datetime | timedelta
+
+
+Place = Literal["earliest", "latest"] | int | datetime | timedelta | EventTime | AppendTime
+"""A place in a partition: one of its ends, an offset, a time, or an age.
+
+A plain time or age is an append time. If the event times of the records are far from it, a reader
+logs a warning, and a new group is refused.
+"""
 
 
 class Position(str):
@@ -103,10 +123,16 @@ def offset_spec(name: str, place: object) -> OffsetSpec:
         return OffsetSpec(boundary=LOG_BOUNDARY_LATEST)
     if isinstance(place, int) and place >= 0:
         return OffsetSpec(offset=place)
-    if isinstance(place, timedelta):
-        place = datetime.now(UTC) - place
-    if isinstance(place, datetime):
-        return OffsetSpec(time_ms=to_milliseconds(name, place))
+    if isinstance(place, datetime | timedelta):
+        return OffsetSpec(time_ms=_time_ms(name, place))
+    if isinstance(place, EventTime):
+        return OffsetSpec(event_time_ms=_time_ms(name, place.time))
+    if isinstance(place, AppendTime):
+        return OffsetSpec(append_time_ms=_time_ms(name, place.time))
     raise InvalidArgumentError(
         f'{name} must be "earliest", "latest", an offset, a datetime or a timedelta, not {place!r}'
     )
+
+
+def _time_ms(name: str, time: datetime | timedelta) -> int:
+    return to_milliseconds(name, datetime.now(UTC) - time if isinstance(time, timedelta) else time)

@@ -10,10 +10,11 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 from ._connection import Connection, Retries
-from ._decode import Chunk, ConsumedData, accepted_codecs, gap_of
+from ._decode import Chunk, ConsumedData, accepted_codecs, gap_of, record_of
 from ._errors import (
     ClosedError,
     ConflictError,
@@ -28,7 +29,34 @@ from ._records import Data, Record, to_bytes
 from ._runtime import Future, Runtime
 from ._stream import Stream
 from .v1 import log_pb2
-from .v1.log_pb2 import ConsumeAssign, ConsumeRequest, ConsumeResponse
+from .v1.log_pb2 import ConsumeAssign, ConsumeRequest, ConsumeResponse, FetchLatestRequest
+
+
+@dataclass(frozen=True)
+class Batch:
+    """Records of one partition, as `Reader.batches` returns them.
+
+    Attributes:
+        records: Empty if the batch only says that the reader has caught up.
+        position: The position after these records.
+        is_caught_up: True if the reader knows of no further record in any partition.
+    """
+
+    records: list[Record]
+    position: Position
+    is_caught_up: bool
+
+
+class Latest(NamedTuple):
+    """The result of `Client.latest`.
+
+    Attributes:
+        record: None if the key has no record, or if its last one is a tombstone.
+        position: The position for a conditional append, or for a reader of the key.
+    """
+
+    record: Record | None
+    position: Position
 
 
 class Page:
@@ -45,6 +73,8 @@ class Page:
         self.next: Future[Page | None] = Future(runtime)
         self.is_next_requested = False
         self.is_last = False
+        self.is_caught_up = False
+        """True if no record is known to follow those of this page."""
         self._before = log_pb2.Position()
         self._before.CopyFrom(before)
 
@@ -56,12 +86,12 @@ class Page:
             ):
                 yield record
 
-    def position(self) -> Position:
-        """Returns the position after the records that the application has taken."""
+    def position(self, count: int) -> Position:
+        """Returns the position after the first `count` records."""
         position = log_pb2.Position()
         position.CopyFrom(self._before)
-        if self.chunk and self.returned:
-            position.offsets[self.chunk.partition] = self.chunk.offset_after(self.returned)
+        if self.chunk and count:
+            position.offsets[self.chunk.partition] = self.chunk.offset_after(count)
         return position_of(position)
 
 
@@ -73,10 +103,25 @@ class Pages:
         self._page = first
         self._records: Iterator[Record] = iter(())
         self._owner: object = None
+        self.was_caught_up = False
+        """True if the last batch of the current loop has said so."""
 
     def take(self) -> Record | None:
         """Returns the next record of the current page."""
         return None if self.cursor.is_stopped else next(self._records, None)
+
+    def take_batch(self) -> Batch | None:
+        """Returns the rest of the current page, unless it has no news for the application."""
+        page = self._page
+        has_news = page.returned < page.count or (page.is_caught_up and not self.was_caught_up)
+        if self.cursor.is_stopped or not has_news:
+            return None
+        records = list(page.chunk.records(page.returned)) if page.chunk else []
+        batch = Batch(records, page.position(page.count), page.is_caught_up)
+        self._records = iter(())
+        self.was_caught_up = page.is_caught_up
+        page.returned = page.count
+        return batch
 
     def next_page(self) -> Future[Page | None]:
         """Returns the page with which to call `enter` after `take` has returned None."""
@@ -115,7 +160,7 @@ class Pages:
                 "the position may include a record that the loop has not applied yet: read it in "
                 "the loop, and share it together with the state"
             )
-        return self._page.position()
+        return self._page.position(self._page.returned)
 
 
 class Cursor:
@@ -134,6 +179,8 @@ class Cursor:
             self._position.key = request.key
         self._is_exact = request.HasField("position")
         self._ends: dict[int, int] = {}
+        """The end of each partition, or for a follower its high watermark."""
+        self._behind: set[int] = set()
         self._has_started = False
         self._chunks: deque[Chunk] = deque()
         self._stream: Stream | None = None
@@ -221,13 +268,28 @@ class Cursor:
                 self._handle(response)
                 return self._new_page(None)
             self._chunks += response.chunks
+            if not self.has_end:
+                self._ends[response.chunks[0].partition] = response.high_watermark
         chunk = self._chunks.popleft()
-        page = self._new_page(chunk) if chunk.offsets else None
-        self._position.offsets[chunk.partition] = chunk.next_offset
-        return page or self._new_page(None)
+        if chunk.offsets:
+            return self._new_page(chunk)
+        self._advance(chunk.partition, chunk.next_offset)
+        return self._new_page(None)
 
     def _new_page(self, chunk: Chunk | None) -> Page:
-        return Page(self.runtime, next(self._page_numbers), self._position, chunk)
+        """Returns the next page, and advances past its records."""
+        page = Page(self.runtime, next(self._page_numbers), self._position, chunk)
+        if chunk:
+            self._advance(chunk.partition, chunk.next_offset)
+        page.is_caught_up = self._has_started and not self._behind
+        return page
+
+    def _advance(self, partition: int, offset: int) -> None:
+        self._position.offsets[partition] = offset
+        if offset < self._ends[partition]:
+            self._behind.add(partition)
+        else:
+            self._behind.discard(partition)
 
     def _receive(self) -> ConsumedData | ConsumeResponse | None:
         if self._responses is None and not self.is_stopped:
@@ -251,9 +313,8 @@ class Cursor:
         if not self.has_end:
             return True
         del request.partitions[:]
-        for partition, end in self._ends.items():
-            if self._position.offsets[partition] < end:
-                request.partitions.add(partition=partition, end={"offset": end})
+        for partition in sorted(self._behind):
+            request.partitions.add(partition=partition, end={"offset": self._ends[partition]})
         return bool(request.partitions)
 
     def _handle(self, response: ConsumeResponse) -> None:
@@ -261,15 +322,18 @@ class Cursor:
             self._has_started = True
             self._position.topic_id = assignment.topic_id
             self._position.reading_since_ms = assignment.reading_since_ms
-            self._position.offsets[assignment.partition] = assignment.next_offset
-            self._ends[assignment.partition] = assignment.end_offset
+            end = assignment.end_offset if self.has_end else assignment.high_watermark
+            self._ends[assignment.partition] = end
+            self._advance(assignment.partition, assignment.next_offset)
+        if response.assigned.warning:
+            log.warning("%s", response.assigned.warning)
         if response.HasField("gap"):
             gap = gap_of(self._request.topic, response.gap.assignment_id, response.gap)
             if not gap.is_skip:
                 raise NotFoundError(str(gap), "OFFSET_OUT_OF_RANGE")
             log.warning("%s", gap)
             self._position.includes_lost_records |= gap.follows_lost_records
-            self._position.offsets[gap.partition] = gap.to_offset
+            self._advance(gap.partition, gap.to_offset)
 
 
 def assign_request(
@@ -278,11 +342,13 @@ def assign_request(
     end: Place | None,
     partitions: Iterable[int] | None,
     key: Data | None,
+    in_key_partition: bool = False,
 ) -> ConsumeAssign:
     """Returns the request for the arguments of `Client.replay`."""
     request = ConsumeAssign(
         topic=topic, key=to_bytes("key", key), stored_batches=True, decompress=True
     )
+    request.in_key_partition = in_key_partition
     if isinstance(start, str) and start not in ("earliest", "latest"):
         request.position.CopyFrom(parse_position(start))
         request.position.SetInParent()
@@ -296,3 +362,13 @@ def assign_request(
         if not request.partitions:
             raise InvalidArgumentError("partitions is empty: leave it out to read all partitions")
     return request
+
+
+def fetch_latest(connection: Connection, topic: str, key: Data, in_key_partition: bool) -> Latest:
+    """Makes the call of `Client.latest`."""
+    if (encoded := to_bytes("key", key)) is None:
+        raise TypeError("key must be bytes or str, not None")
+    request = FetchLatestRequest(topic=topic, key=encoded, in_key_partition=in_key_partition)
+    found = connection.call(request)
+    record = record_of(topic, found.partition, found.record) if found.HasField("record") else None
+    return Latest(record, position_of(found.position))

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-from .v1.record_pb2 import LogRecord
+from .v1.record_pb2 import LogRecord, StoredRecord
 
 Data = bytes | str
 """A key or a value. Text is encoded as UTF-8."""
@@ -254,7 +254,7 @@ def to_pairs(headers: HeadersLike) -> Pairs:
     return tuple(pairs)
 
 
-def pairs_of(record: LogRecord) -> Pairs:
+def pairs_of(record: LogRecord | StoredRecord) -> Pairs:
     """Returns the names and values of a message's headers."""
     pairs = []
     # A slice is faster than the iterator of a repeated field.

@@ -31,8 +31,8 @@ from ._handlers import Tasks, Threads
 from ._log import log
 from ._member import Member, Options
 from ._producer import BUFFER_BYTES, DELIVERY_TIMEOUT_MAX, Report, Sender, check_timeout
-from ._reader import Cursor
-from ._records import RecordMetadata
+from ._reader import Cursor, Latest, fetch_latest
+from ._records import Data, RecordMetadata
 from ._requests import Inbox
 from ._runtime import STOP_TIMEOUT, Future, Runtime, deadline_after
 from ._settings import File, Token
@@ -236,6 +236,10 @@ class Session:
     def append(self, request: ProduceRequest) -> Future[list[RecordMetadata]]:
         """Stores records that have a condition or a message id."""
         return self.runtime.submit(self._appender.store, request)
+
+    def latest(self, topic: str, key: Data, in_key_partition: bool) -> Future[Latest]:
+        """Looks up the last record of a key."""
+        return self.runtime.submit(fetch_latest, self.connection, topic, key, in_key_partition)
 
     def sender(
         self, topic: str, compression: Compression, buffer_bytes: int, delivery_timeout: float

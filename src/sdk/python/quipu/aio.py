@@ -47,7 +47,7 @@ from ._handlers import Tasks
 from ._member import Member, Options, Wanted
 from ._position import Place, Position
 from ._producer import BUFFER_BYTES, Delivery, Sender, check_timeout
-from ._reader import Pages, assign_request
+from ._reader import Batch, Latest, Pages, assign_request
 from ._records import (
     Data,
     Gap,
@@ -272,6 +272,10 @@ class Client:
                 if (callback := consumer._callback) and callback.cancel():
                     await asyncio.wait([callback])
 
+    async def latest(self, topic: str, key: Data, *, in_key_partition: bool = False) -> Latest:
+        """Returns the last record of a key: see `quipu.Client.latest`."""
+        return await self._session.latest(topic, key, in_key_partition)
+
     def replay(
         self,
         topic: str,
@@ -280,9 +284,10 @@ class Client:
         end: Place = "latest",
         partitions: Iterable[int] | None = None,
         key: Data | None = None,
+        in_key_partition: bool = False,
     ) -> AbstractAsyncContextManager[Reader]:
         """Opens a reader of stored records for an `async with` block: see `quipu.Client.replay`."""
-        return self._read(assign_request(topic, start, end, partitions, key))
+        return self._read(assign_request(topic, start, end, partitions, key, in_key_partition))
 
     def follow(
         self,
@@ -594,7 +599,7 @@ class _Loop[T]:
 class Reader:
     """An asynchronous iterator over records, without a group: see `quipu.Reader`.
 
-    Cancelling the wait for a record, for example with a timeout, loses no record.
+    Cancelling the wait for a record or a batch, for example with a timeout, loses no record.
     """
 
     def __init__(self, pages: Pages) -> None:
@@ -618,6 +623,29 @@ class Reader:
             if not pages.enter(await pages.next_page(), asyncio.current_task()):
                 raise StopAsyncIteration
         return record
+
+    def batches(self) -> AsyncIterator[Batch]:
+        """Returns the records as they arrive: see `quipu.Reader.batches`."""
+        self._pages.was_caught_up = False
+        return _Batches(self._pages)
+
+
+class _Batches:
+    """The batches of a reader. A generator would end when its wait is cancelled."""
+
+    def __init__(self, pages: Pages) -> None:
+        self._pages = pages
+
+    def __aiter__(self) -> _Batches:
+        return self
+
+    async def __anext__(self) -> Batch:
+        pages = self._pages
+        await asyncio.sleep(0)
+        while (batch := pages.take_batch()) is None:
+            if not pages.enter(await pages.next_page(), asyncio.current_task()):
+                raise StopAsyncIteration
+        return batch
 
 
 class Transaction(Changes):

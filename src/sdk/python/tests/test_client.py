@@ -171,7 +171,7 @@ class ServiceTest(ClusterTest):
         gap = ConsumeGap(is_skip=True, follows_lost_records=True)
         with self.assertLogs("quipu", "WARNING"):
             cursor._handle(ConsumeResponse(gap=gap))
-        position = cursor._new_page(None).position()
+        position = cursor._new_page(None).position(0)
         with self.assertRaisesRegex(quipu.StalePositionError, "were lost"):
             self.client.replay(self.topic, start=position)
         with self.assertRaisesRegex(quipu.StalePositionError, "were lost"):
@@ -827,6 +827,64 @@ class ConsumerTest(ClusterTest):
         self.assertEqual(offsets(start=quipu.Position.from_offsets({0: 9})), [9])
         self.assertEqual(offsets(start="latest"), [])
 
+    def test_the_latest_record_of_a_key_has_the_position_for_an_append(self) -> None:
+        topic = self.new_topic(partitions=3)
+        record, position = self.client.latest(topic, "alice", in_key_partition=True)
+        self.assertIsNone(record)
+        cup = quipu.Record("cup", headers={"a": "b"})
+        self.client.append(topic, [cup], key="alice", unchanged_since=position)
+        history = self.client.replay(topic, key="alice", in_key_partition=True)
+        self.assertEqual(list(history), [self.client.latest(topic, "alice").record])
+        self.assertEqual(history.position.offsets, {0: 1})
+        self.client.send(topic, None, key="alice")
+        self.assertIsNone(self.client.latest(topic, "alice").record)
+
+    def test_a_time_can_name_its_clock_and_a_plain_one_warns(self) -> None:
+        hour = timedelta(hours=1)
+        for age in 9, 5, 1:
+            self.client.send(self.topic, str(age), event_time=datetime.now(UTC) - age * hour)
+
+        def ages(**bounds):
+            return [int(record.value) for record in self.client.replay(self.topic, **bounds)]
+
+        start, end = quipu.EventTime(6 * hour), quipu.EventTime(datetime.now(UTC) - 2 * hour)
+        with self.assertNoLogs("quipu"):
+            self.assertEqual(ages(start=start, end=end), [5])
+            self.assertEqual(ages(start=quipu.AppendTime(6 * hour)), [9, 5, 1])
+        with self.assertLogs("quipu") as logs:
+            self.assertEqual(ages(start=6 * hour), [9, 5, 1])
+        self.assertIn("name the clock", logs.output[0])
+        with self.assertRaisesRegex(quipu.QuipuError, "name the clock"):
+            self.client.create_group(self.group, self.topic, start=6 * hour)
+        with self.client.consume(self.topic, group=self.group, start=start) as consumer:
+            self.assertEqual(take(consumer)[0].value, b"5")
+
+    def test_batches_of_a_key_catch_up_after_records_of_other_keys(self) -> None:
+        topic = self.new_topic(partitions=3)
+        for key in "alice", "erin", "noah":
+            self.client.send(topic, key, key=key)
+        reader = self.client.replay(topic, key="alice")
+        *earlier, last = batches = list(reader.batches())
+        self.assertEqual([it.value for batch in batches for it in batch.records], [b"alice"])
+        self.assertFalse(any(batch.is_caught_up for batch in earlier))
+        self.assertEqual((last.is_caught_up, last.position), (True, reader.position))
+
+    def test_batches_of_a_follower_continue_its_records_and_a_broken_stream(self) -> None:
+        with self.client.follow(self.topic) as reader:
+            self.assertEqual(next(reader.batches()), quipu.Batch([], reader.position, True))
+            self.client.append(self.topic, ["a", "b"], key="alice", if_absent=True)
+            self.assertEqual(next(reader).value, b"a")
+            batches = reader.batches()
+            batch = next(batches)
+            self.assertEqual([record.value for record in batch.records], [b"b"])
+            self.assertTrue(batch.is_caught_up)
+            stream = reader._pages.cursor._stream
+            stream._silence = quipu.UnavailableError("the stream has broken")
+            stream._call.cancel()
+            self.client.send(self.topic, "c")
+            batch = next(batches)
+            self.assertEqual((batch.position.offsets, batch.is_caught_up), ({0: 3}, True))
+
     def test_a_replay_does_not_resume_a_finished_partition(self) -> None:
         self.fill(1)
         records = self.client.replay(self.topic)
@@ -1224,6 +1282,16 @@ class AsyncioTest(LogTest, unittest.IsolatedAsyncioTestCase):
                 await asyncio.wait_for(anext(records), 0.1)
             await self.client.send(self.topic, "late")
             self.assertEqual((await anext(records)).value, b"late")
+
+    async def test_a_timeout_of_a_follower_loses_no_batch(self) -> None:
+        async with self.client.follow(self.topic) as reader:
+            batches = reader.batches()
+            self.assertEqual(await anext(batches), quipu.Batch([], reader.position, True))
+            with self.assertRaises(asyncio.TimeoutError):
+                await asyncio.wait_for(anext(batches), 0.1)
+            await self.client.send(self.topic, "late", key="alice")
+            record, _ = await self.client.latest(self.topic, "alice")
+            self.assertEqual(await anext(batches), quipu.Batch([record], reader.position, True))
 
     async def test_two_tasks_cannot_wait_for_the_same_iterator(self) -> None:
         async with self.client.consume(self.topic, group=self.topic) as consumer:

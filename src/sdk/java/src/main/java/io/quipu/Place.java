@@ -25,8 +25,22 @@ public final class Place {
     return new Place(OffsetSpec.newBuilder().setOffset(offset));
   }
 
-  /** Returns the place of the first record that the cluster stored at this time or later. */
+  /**
+   * Returns the place of the first record that the cluster stored at this time or later. If the
+   * event times of the records are far from it, a reader logs a warning, and a new group is
+   * refused: use {@link #eventTime} or {@link #appendTime} then.
+   */
   public static Place time(Instant time) {
     return new Place(OffsetSpec.newBuilder().setTimeMs(time.toEpochMilli()));
+  }
+
+  /** Like {@link #time}, for a program that means the append time in any case. */
+  public static Place appendTime(Instant time) {
+    return new Place(OffsetSpec.newBuilder().setAppendTimeMs(time.toEpochMilli()));
+  }
+
+  /** Like {@link #time}, by event time. A record without one has its append time. */
+  public static Place eventTime(Instant time) {
+    return new Place(OffsetSpec.newBuilder().setEventTimeMs(time.toEpochMilli()));
   }
 }

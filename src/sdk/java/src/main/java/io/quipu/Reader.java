@@ -7,6 +7,8 @@ import io.quipu.v1.ConsumeAssign;
 import io.quipu.v1.ConsumeData;
 import io.quipu.v1.ConsumeRequest;
 import io.quipu.v1.ConsumeResponse;
+import io.quipu.v1.FetchLatestRequest;
+import io.quipu.v1.LogServiceGrpc;
 import io.quipu.v1.Position;
 import io.quipu.v1.StoredRecord;
 import java.util.ArrayList;
@@ -15,6 +17,7 @@ import java.util.Iterator;
 import java.util.List;
 import java.util.Map;
 import java.util.NoSuchElementException;
+import java.util.Optional;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
@@ -92,6 +95,15 @@ public final class Reader<T> implements Iterable<ConsumerRecord<T>>, AutoCloseab
       return this;
     }
 
+    /**
+     * Lets {@link #replay} and {@link #latest} read only the partitions in which the key's hash
+     * places it. That is faster, but misses records whose producers have chosen the partition.
+     */
+    public Builder<T> inKeyPartition() {
+      request.setInKeyPartition(true);
+      return this;
+    }
+
     /** Selects partitions. The default is all. */
     public Builder<T> partitions(int... partitions) {
       request.clearPartitions();
@@ -118,6 +130,22 @@ public final class Reader<T> implements Iterable<ConsumerRecord<T>>, AutoCloseab
     public Reader<T> follow() {
       if (request.hasEnd()) throw Errors.invalid("follow has no end: use replay");
       return open(request.clone(), Place.LATEST);
+    }
+
+    /** Like {@link Topic#latest}. Accepts only a {@link #key} and {@link #inKeyPartition}. */
+    public Latest<T> latest() {
+      boolean hasRange = request.hasStart() || request.hasPosition() || request.hasEnd();
+      if (!request.hasKey() || hasRange || request.getPartitionsCount() > 0) {
+        throw Errors.invalid("latest needs a key, and has no start, position, end or partitions");
+      }
+      String topic = request.getTopic();
+      var wanted = FetchLatestRequest.newBuilder().setTopic(topic).setKey(request.getKey());
+      wanted.setInKeyPartition(request.getInKeyPartition());
+      var found = session.connection.call(LogServiceGrpc.getFetchLatestMethod(), wanted.build());
+      String position = Positions.format(found.getPosition());
+      if (!found.hasRecord()) return new Latest<>(Optional.empty(), position);
+      var record = Records.decode(topic, found.getPartition(), found.getRecord(), codec);
+      return new Latest<>(Optional.of(record), position);
     }
 
     private Reader<T> open(ConsumeAssign.Builder assign, Place defaultStart) {
@@ -182,6 +210,7 @@ public final class Reader<T> implements Iterable<ConsumerRecord<T>>, AutoCloseab
 
   private ConsumerRecord<T> takeRecord() {
     ConsumerRecord<T> record = decode(data.getRecords(next));
+    wasCaughtUp = false;
     if (++next == data.getRecordsCount()) passData();
     return record;
   }
@@ -276,6 +305,8 @@ public final class Reader<T> implements Iterable<ConsumerRecord<T>>, AutoCloseab
 
   private void note(ConsumeResponse response) {
     response.getAssigned().getAssignmentsList().forEach(this::assign);
+    String warning = response.getAssigned().getWarning();
+    if (!warning.isEmpty()) Session.LOG.warn("{}", warning);
     if (response.hasGap()) {
       int partition = (int) response.getGap().getAssignmentId();
       pass(Gap.of(request.getTopic(), partition, response.getGap()));

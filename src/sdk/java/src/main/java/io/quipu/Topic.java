@@ -102,6 +102,11 @@ public final class Topic<T> {
     return session.openProducer(name, codec, options);
   }
 
+  /** Returns the last record of a key, among all that were acknowledged before the call. */
+  public Latest<T> latest(String key) {
+    return reader().key(key).latest();
+  }
+
   /** Begins to describe a reader without a group. */
   public Reader.Builder<T> reader() {
     return new Reader.Builder<>(session, name, codec);

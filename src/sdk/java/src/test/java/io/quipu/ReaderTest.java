@@ -5,9 +5,12 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.time.Duration;
 import java.time.Instant;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.IntFunction;
 import org.junit.jupiter.api.Test;
 
 final class ReaderTest extends WithServer {
@@ -62,6 +65,47 @@ final class ReaderTest extends WithServer {
       assertEquals("a", batch.records().getFirst().value());
       assertTrue(batch.isCaughtUp() && batch.position().startsWith("0:1@"));
     }
+  }
+
+  @Test
+  void batchesOfAKeyCatchUpAfterRecordsOfOtherKeys() {
+    client.createTopic(NewTopic.named(name).partitions(3));
+    for (String key : List.of("alice", "erin", "noah")) topic.send(key, key);
+    try (Reader<String> reader = topic.reader().key("alice").replay()) {
+      List<Reader.Batch<String>> batches = new ArrayList<>();
+      reader.batches().forEach(batches::add);
+      assertEquals(1, batches.stream().mapToInt(it -> it.records().size()).sum());
+      assertTrue(batches.getLast().isCaughtUp());
+      assertEquals(reader.position(), batches.getLast().position());
+    }
+  }
+
+  @Test
+  void latestRecordOfAKeyHasThePositionForAnAppend() {
+    client.createTopic(NewTopic.named(name).partitions(3));
+    Reader.Builder<String> alice = topic.reader().key("alice").inKeyPartition();
+    Latest<String> absent = alice.latest();
+    assertTrue(absent.record().isEmpty());
+    var cup = List.of(ProducerRecord.of("alice", "cup"));
+    topic.append(cup, Condition.unchangedSince(absent.position()));
+    assertEquals("cup", topic.latest("alice").record().orElseThrow().value());
+    Reader<String> history = alice.replay();
+    assertEquals(List.of("cup"), valuesOf(history));
+    assertTrue(history.position().startsWith("0:1@"));
+    assertThrows(QuipuException.InvalidArgument.class, alice.partitions(0)::latest);
+  }
+
+  @Test
+  void timeCanNameItsClock() {
+    create();
+    IntFunction<Instant> ago = hours -> Instant.now().minus(Duration.ofHours(hours));
+    for (int hours : List.of(9, 5, 1)) {
+      topic.send(ProducerRecord.of("" + hours).withEventTime(ago.apply(hours)));
+    }
+    var between = topic.reader().start(Place.eventTime(ago.apply(6)));
+    assertEquals(List.of("5"), valuesOf(between.end(Place.eventTime(ago.apply(2))).replay()));
+    var stored = topic.reader().start(Place.appendTime(ago.apply(6)));
+    assertEquals(List.of("9", "5", "1"), valuesOf(stored.replay()));
   }
 
   @Test
