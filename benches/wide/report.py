@@ -10,8 +10,9 @@ GROWTH_MAX = 1.5
 
 LEGEND = f"""\
 Processor time for each record, in µs, as client + three nodes. A search counts the records that it
-scans, and a filtered queue the jobs that it delivers. Topics have one partition, clients connect to
-its leader, and the workers of the libraries run {CONCURRENCY} handlers at once.
+scans, an indexed read the keys that it looks up, and a filtered queue the jobs that it delivers.
+Topics have one partition, clients connect to its leader, and the workers of the libraries run
+{CONCURRENCY} handlers at once.
 
 Only the figures of the command line include the client's start-up. Joining a group, stopping a
 worker and creating a webhook are included. Such fixed costs weigh more on the small input, so

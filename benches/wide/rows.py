@@ -9,7 +9,7 @@ from itertools import batched
 
 from interfaces import aws
 from quipu.v1 import exchange_pb2, group_pb2, log_pb2, queue_pb2
-from trial import ZONES, Record, Trial
+from trial import MIDDLE_MS, ZONES, Record, Trial
 
 type Step = Callable[[Trial], None]
 
@@ -54,6 +54,24 @@ def stream_with_key(trial: Trial) -> None:
 def stream_with_word(trial: Trial) -> None:
     stream(trial)
     trial.expected = sum(trial.word.encode() in value for _, value in trial.records)
+
+
+def indexed_stream(trial: Trial) -> None:
+    stream(trial)
+    trial.look_up(100)
+    # The first read by key builds the index.
+    trial.admin.latest(trial.name, trial.records[0].key)
+
+
+def stream_with_event_times(trial: Trial) -> None:
+    empty_topic(trial)
+    earlier = len(trial.records) // 2
+    for batch in batched(enumerate(trial.records, MIDDLE_MS - earlier), 200, strict=False):
+        request = log_pb2.ProduceRequest(topic=trial.name, partition=0)
+        for time_ms, (key, value) in batch:
+            request.batch.records.add(key=key, value=value, event_time_ms=time_ms)
+        trial.admin.call(request)
+    trial.expected -= earlier
 
 
 def group(trial: Trial) -> None:
@@ -159,8 +177,11 @@ sqs_jobs = partial(sqs_queue, is_full=True)
 ROWS = [
     Row("produce", "produce", 20_000, empty_topic, [stored]),
     Row("replay", "replay", 50_000, stream),
+    Row("replay half by event time", "replay_by_event_time", 50_000, stream_with_event_times),
     Row("consume in a group", "consume", 50_000, group, [finished]),
     Row("search by key", "search_key", 50_000, stream_with_key),
+    Row("history of a key, indexed", "history", 50_000, indexed_stream),
+    Row("latest record of a key, indexed", "latest", 50_000, indexed_stream),
     Row("search for text", "search_text", 50_000, stream_with_word),
     Row("search with LIKE", "search_like", 50_000, stream_with_word),
     Row("transform", "transform", 10_000, with_output(group), [finished, written]),

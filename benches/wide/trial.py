@@ -3,8 +3,10 @@
 import re
 import resource
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from functools import cached_property
 from itertools import batched, count
 from typing import NamedTuple
@@ -17,6 +19,9 @@ from quipu.v1.topic_pb2 import DeleteTopicRequest, DescribeTopicRequest
 CONCURRENCY = 16
 RECORDS_PER_KEY = 5
 ZONES = 4
+# The event time of the record in the middle of the input. The drivers repeat it.
+MIDDLE_MS = 10**12
+MIDDLE = datetime.fromtimestamp(MIDDLE_MS / 1000, UTC)
 
 _numbers = count()
 
@@ -50,6 +55,8 @@ class Trial:
         self.records = [Record(key_of(n % keys), value) for n, value in enumerate(values)]
         # The number of records that the work must yield.
         self.expected = len(values)
+        # The records whose keys the work looks up. If there are any, costs count these.
+        self.lookups: list[Record] = []
         self.cost: Cost | None = None
 
     @cached_property
@@ -63,6 +70,14 @@ class Trial:
         """The text to search for. It is long, and therefore rare."""
         text = b" ".join(record.value for record in self.records[:10]).decode()
         return str(max(re.findall("[A-Za-z0-9]+", text), key=len))
+
+    def look_up(self, count: int) -> None:
+        """Makes the work look up the keys of the first records."""
+        self.lookups = self.records[:count]
+        self.expected = len(self.lookups)
+        if self.operation == "history":
+            lengths = Counter(key for key, _ in self.records)
+            self.expected = sum(lengths[key] for key, _ in self.lookups)
 
     def batches(self) -> Iterator[tuple[Record, ...]]:
         return batched(self.records, self.batch, strict=False)
@@ -84,7 +99,8 @@ class Trial:
         before = read_clocks()
         yield
         spent = (end - start for start, end in zip(before, read_clocks(), strict=True))
-        self.cost = Cost(*(seconds * 1e6 / len(self.records) for seconds in spent))
+        units = len(self.lookups or self.records)
+        self.cost = Cost(*(seconds * 1e6 / units for seconds in spent))
 
     def expect(self, verb: str, records: int | None) -> None:
         if records != self.expected:

@@ -3,6 +3,7 @@ import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import io.quipu.Client;
 import io.quipu.Codec;
 import io.quipu.Condition;
+import io.quipu.Place;
 import io.quipu.Producer;
 import io.quipu.ProducerRecord;
 import io.quipu.Reader;
@@ -10,6 +11,7 @@ import io.quipu.Topic;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -64,6 +66,14 @@ public final class Driver {
       }
       case "replay" -> replay(topic.reader());
       case "search_key" -> replay(topic.reader().key(records.getFirst().key()));
+      case "replay_by_event_time" ->
+          replay(topic.reader().start(Place.eventTime(Instant.ofEpochMilli(1_000_000_000_000L))));
+      case "history" -> records.forEach(it -> replay(topic.reader().key(it.key())));
+      case "latest" -> {
+        for (ProducerRecord<byte[]> record : records) {
+          if (topic.reader().key(record.key()).latest().record().isPresent()) count();
+        }
+      }
       case "consume" -> topic.consumer(topic.name()).run(_ -> count());
       case "work" ->
           client.worker(topic.name(), Codec.BYTES).concurrency(concurrency).run(_ -> count());

@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from trial import Trial
+from trial import MIDDLE, Trial
 
 
 def produce(trial: Trial) -> None:
@@ -26,6 +26,21 @@ work = consume
 
 def search_key(trial: Trial) -> int:
     return replay(trial, f"--key={trial.records[0].key.decode()}")
+
+
+def history(trial: Trial) -> int:
+    trial.look_up(1)
+    return search_key(trial)
+
+
+def latest(trial: Trial) -> int:
+    trial.look_up(1)
+    key = f"--key={trial.records[0].key.decode()}"
+    return run(trial, "consume", trial.name, key, "--last=1").count(b"\n")
+
+
+def replay_by_event_time(trial: Trial) -> int:
+    return replay(trial, f"--from=event:{MIDDLE.isoformat()}")
 
 
 def search_text(trial: Trial) -> int:

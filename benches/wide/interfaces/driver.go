@@ -9,6 +9,7 @@ import (
 	"os"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"quipu"
 )
@@ -23,15 +24,18 @@ type trial struct {
 }
 
 var operations = map[string]func(*trial, context.Context) error{
-	"produce":         (*trial).produce,
-	"replay":          func(t *trial, ctx context.Context) error { return t.replay(ctx, nil) },
-	"search_key":      (*trial).searchKey,
-	"consume":         (*trial).consume,
-	"transform":       (*trial).transform,
-	"work":            (*trial).work,
-	"work_atomically": (*trial).workAtomically,
-	"append":          (*trial).append,
-	"request":         (*trial).request,
+	"produce":              (*trial).produce,
+	"replay":               (*trial).replayAll,
+	"replay_by_event_time": (*trial).replayByEventTime,
+	"history":              (*trial).history,
+	"latest":               (*trial).latest,
+	"search_key":           (*trial).searchKey,
+	"consume":              (*trial).consume,
+	"transform":            (*trial).transform,
+	"work":                 (*trial).work,
+	"work_atomically":      (*trial).workAtomically,
+	"append":               (*trial).append,
+	"request":              (*trial).request,
 }
 
 func main() {
@@ -90,8 +94,8 @@ func (t *trial) produce(ctx context.Context) error {
 	return producer.Close(ctx)
 }
 
-func (t *trial) replay(ctx context.Context, key []byte) error {
-	reader := t.client.Replay(ctx, quipu.ReaderConfig{Topic: t.name, Key: key})
+func (t *trial) replay(ctx context.Context, key []byte, start quipu.Place) error {
+	reader := t.client.Replay(ctx, quipu.ReaderConfig{Topic: t.name, Key: key, Start: start})
 	for _, err := range reader.Records() {
 		if err != nil {
 			return err
@@ -101,7 +105,37 @@ func (t *trial) replay(ctx context.Context, key []byte) error {
 	return nil
 }
 
-func (t *trial) searchKey(ctx context.Context) error { return t.replay(ctx, t.records[0].Key) }
+func (t *trial) replayAll(ctx context.Context) error { return t.replay(ctx, nil, quipu.Earliest()) }
+
+func (t *trial) replayByEventTime(ctx context.Context) error {
+	return t.replay(ctx, nil, quipu.AtEventTime(time.UnixMilli(1e12)))
+}
+
+func (t *trial) searchKey(ctx context.Context) error {
+	return t.replay(ctx, t.records[0].Key, quipu.Earliest())
+}
+
+func (t *trial) history(ctx context.Context) error {
+	for _, record := range t.records {
+		if err := t.replay(ctx, record.Key, quipu.Earliest()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *trial) latest(ctx context.Context) error {
+	for _, record := range t.records {
+		found, _, err := t.client.Latest(ctx, t.name, record.Key)
+		if err != nil {
+			return err
+		}
+		if found != nil {
+			t.handled.Add(1)
+		}
+	}
+	return nil
+}
 
 func (t *trial) group() quipu.ConsumerConfig {
 	return quipu.ConsumerConfig{Group: t.name, Topics: []string{t.name}}

@@ -34,6 +34,13 @@ const operations: Record<string, () => Promise<void>> = {
     for await (const record of topic.replay()) if (record) handled++
   },
   search_key: () => read(topic.replay({ key: records[0].key })),
+  replay_by_event_time: () => read(topic.replay({ start: { eventTime: new Date(1e12) } })),
+  async history() {
+    for (const { key } of records) for await (const _ of topic.replay({ key })) handled++
+  },
+  async latest() {
+    for (const { key } of records) if ((await topic.latest(key)).record) handled++
+  },
   consume: () => read(topic.consume({ group: name })),
   work: () => client.work(name, count, { concurrency: Number(concurrency) }),
   async append() {

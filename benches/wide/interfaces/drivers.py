@@ -20,6 +20,7 @@ type Build = Callable[[Path], Command]
 
 SOURCES = Path(__file__).resolve().parent
 OPERATIONS = ["produce", "replay", "search_key", "consume", "work", "append"]
+OPERATIONS += ["history", "latest", "replay_by_event_time"]
 
 
 @cache
@@ -40,7 +41,7 @@ def build_java(directory: Path) -> Command:
 
 def drive(build: Build, trial: Trial) -> int:
     file = trial.cluster.directory / "input"
-    file.write_bytes(b"".join(b"%b:%b\n" % record for record in trial.records))
+    file.write_bytes(b"".join(b"%b:%b\n" % record for record in trial.lookups or trial.records))
     command = [*build(trial.cluster.directory), trial.operation, trial.address]
     command += [trial.name, trial.output, file, str(CONCURRENCY)]
     with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True) as driver:

@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 from typing import Any
 from urllib.parse import urlencode
 
-from trial import Record, Trial
+from trial import MIDDLE, Record, Trial
 
 
 class Connection(HTTPConnection):
@@ -18,6 +18,10 @@ class Connection(HTTPConnection):
         if response.status != 200:
             raise RuntimeError(f"status {response.status}: {response.read().decode()}")
         return response.read()
+
+    def count(self, topic: str, query: dict[str, str]) -> int:
+        lines = self.fetch(f"/topics/{topic}", None, **query)
+        return sum("offset" in json.loads(line) for line in lines.splitlines())
 
     def call(self, method: str, **request: object) -> Any:
         return json.loads(self.fetch(f"/quipu.v1.{method}", json.dumps(request).encode()))
@@ -43,12 +47,27 @@ def produce(trial: Trial) -> None:
 
 def replay(trial: Trial, **query: str) -> int:
     with timed(trial) as node:
-        lines = node.fetch(f"/topics/{trial.name}", None, **query, **{"from": "earliest"})
-        return sum("offset" in json.loads(line) for line in lines.splitlines())
+        return node.count(trial.name, {"from": "earliest", **query})
 
 
 def search_key(trial: Trial) -> int:
     return replay(trial, filter=f"key = '{trial.records[0].key.decode()}'")
+
+
+def history(trial: Trial) -> int:
+    queries = [{"key": key.decode(), "from": "earliest"} for key, _ in trial.lookups]
+    with timed(trial) as node:
+        return sum(node.count(trial.name, query) for query in queries)
+
+
+def latest(trial: Trial) -> int:
+    queries = [{"key": key.decode(), "last": "1"} for key, _ in trial.lookups]
+    with timed(trial) as node:
+        return sum(node.count(trial.name, query) for query in queries)
+
+
+def replay_by_event_time(trial: Trial) -> int:
+    return replay(trial, **{"from": f"event:{MIDDLE.isoformat()}"})
 
 
 def search_text(trial: Trial) -> int:

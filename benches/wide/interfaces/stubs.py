@@ -9,9 +9,11 @@ from quipu.v1.exchange_pb2_grpc import ExchangeServiceStub
 from quipu.v1.log_pb2_grpc import LogServiceStub
 from quipu.v1.queue_pb2_grpc import QueueServiceStub
 from quipu.v1.record_pb2 import LogRecord, RecordBatch
-from trial import Record, Trial
+from trial import MIDDLE_MS, Record, Trial
 
 import grpc
+
+EARLIEST = log_pb2.OffsetSpec(boundary=log_pb2.LOG_BOUNDARY_EARLIEST)
 
 
 class Stubs:
@@ -19,6 +21,12 @@ class Stubs:
         self.log = LogServiceStub(channel)  # type: ignore[no-untyped-call]
         self.queue = QueueServiceStub(channel)  # type: ignore[no-untyped-call]
         self.exchange = ExchangeServiceStub(channel)  # type: ignore[no-untyped-call]
+
+    def count(self, topic: str, key: bytes | None, start: log_pb2.OffsetSpec = EARLIEST) -> int:
+        assign = log_pb2.ConsumeAssign(topic=topic, key=key, start=start)
+        assign.end.boundary = log_pb2.LOG_BOUNDARY_LATEST
+        responses = self.log.Consume(iter([log_pb2.ConsumeRequest(assign=assign)]))
+        return sum(1 for response in responses for _ in response.data.records)
 
 
 @contextmanager
@@ -42,16 +50,28 @@ def produce(trial: Trial) -> None:
 
 
 def replay(trial: Trial, key: bytes | None = None) -> int:
-    assign = log_pb2.ConsumeAssign(topic=trial.name, key=key)
-    assign.start.boundary = log_pb2.LOG_BOUNDARY_EARLIEST
-    assign.end.boundary = log_pb2.LOG_BOUNDARY_LATEST
     with timed(trial) as stubs:
-        responses = stubs.log.Consume(iter([log_pb2.ConsumeRequest(assign=assign)]))
-        return sum(1 for response in responses for _ in response.data.records)
+        return stubs.count(trial.name, key)
 
 
 def search_key(trial: Trial) -> int:
     return replay(trial, trial.records[0].key)
+
+
+def history(trial: Trial) -> int:
+    with timed(trial) as stubs:
+        return sum(stubs.count(trial.name, key) for key, _ in trial.lookups)
+
+
+def latest(trial: Trial) -> int:
+    requests = [log_pb2.FetchLatestRequest(topic=trial.name, key=key) for key, _ in trial.lookups]
+    with timed(trial) as stubs:
+        return sum(stubs.log.FetchLatest(request).HasField("record") for request in requests)
+
+
+def replay_by_event_time(trial: Trial) -> int:
+    with timed(trial) as stubs:
+        return stubs.count(trial.name, None, log_pb2.OffsetSpec(event_time_ms=MIDDLE_MS))
 
 
 def consume(trial: Trial) -> int:

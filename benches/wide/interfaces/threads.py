@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import quipu
 import quipu.aio
-from trial import CONCURRENCY, Trial
+from trial import CONCURRENCY, MIDDLE, Trial
 
 
 class Tally:
@@ -45,6 +45,21 @@ def replay(trial: Trial, key: bytes | None = None) -> int:
 
 def search_key(trial: Trial) -> int:
     return replay(trial, trial.records[0].key)
+
+
+def history(trial: Trial) -> int:
+    with timed(trial) as client:
+        return sum(1 for key, _ in trial.lookups for _ in client.replay(trial.name, key=key))
+
+
+def latest(trial: Trial) -> int:
+    with timed(trial) as client:
+        return sum(client.latest(trial.name, key).record is not None for key, _ in trial.lookups)
+
+
+def replay_by_event_time(trial: Trial) -> int:
+    with timed(trial) as client:
+        return sum(1 for _ in client.replay(trial.name, start=quipu.EventTime(MIDDLE)))
 
 
 def consume(trial: Trial) -> int:
