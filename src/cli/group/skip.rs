@@ -31,9 +31,6 @@ pub(super) struct Skip {
     /// The record, which is skipped with all before it [default: the group's next one]
     #[arg(long)]
     offset: Option<u64>,
-    /// Print the record without skipping it
-    #[arg(long)]
-    dry_run: bool,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -59,7 +56,7 @@ impl Skip {
         }
         output.json_line(&line(&record))?;
         output.flush()?;
-        if self.dry_run {
+        if self.confirmation.dry_run {
             return Ok(());
         }
         let GroupOffset { topic, partition, next_offset, .. } = stuck;
