@@ -6,7 +6,7 @@ use quipu_protocol::types::{Unit, now_ms};
 
 use super::topics::of_topic;
 use super::{Planner, check_accepted, some};
-use crate::convert::OffsetSpec;
+use crate::convert::{Clock, OffsetSpec};
 use crate::{Error, topic};
 
 const NEVER: u64 = u64::MAX;
@@ -63,7 +63,8 @@ impl Planner<'_> {
             if kind == LossKind::RecordsByAge {
                 let first_ms = now_ms().saturating_sub_unsigned(Limits::of(&after).any_ms).max(0);
                 let all = 0..topic.partitions.len() as u32;
-                records = self.count(topic, all, OffsetSpec::Time(first_ms), NEVER).await;
+                let end = OffsetSpec::Time(first_ms, Clock::Append);
+                records = self.count(topic, all, end, NEVER).await;
                 text = format!("{} {text}", some(records, "record"));
             }
             losses.push(of_topic(kind, topic, records, text));
