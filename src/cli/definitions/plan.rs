@@ -234,7 +234,7 @@ impl Edit {
             let request = api::CreateExchangeRequest { exchange: Some(settings) };
             self.push(Phase::Topics, Request::CreateExchange(request));
         }
-        let known = old.map(|old| old.bindings.clone()).unwrap_or_default();
+        let known = old.map_or_default(|old| old.bindings.clone());
         for binding in new.bindings.keys().filter(|binding| !known.contains_key(binding)) {
             self.details.push(format!("bind {}", write::binding(binding).to_line()));
             let request = api::BindRequest { binding: Some(binding.message(&self.name)) };

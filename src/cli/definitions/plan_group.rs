@@ -160,7 +160,7 @@ impl Edit {
             };
             match self.action {
                 Action::Create => {
-                    self.push(Phase::Subscriptions, Request::SubscribeNewGroup(request))
+                    self.push(Phase::Subscriptions, Request::SubscribeNewGroup(request));
                 }
                 _ => self.push(Phase::Subscriptions, Request::change(request)),
             }

@@ -95,7 +95,7 @@ impl<'a> Policy<'a> {
 
     fn try_apply(&self, queue: &mut Group) -> Result<(), Mistake> {
         let is_quorum = is_quorum(queue);
-        let arguments = queue.amqp.as_ref().map(|it| it.arguments.clone()).unwrap_or_default();
+        let arguments = queue.amqp.as_ref().map_or_default(|it| it.arguments.clone());
         let argument = |name: &str| arguments.get(name).map(String::as_str);
         let settings = &mut queue.settings;
         if let Some(ms) = self.value::<u64>("message-ttl", Node::number)? {
