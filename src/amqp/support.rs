@@ -7,7 +7,7 @@
 //! The arguments of a binding need no list: they are the headers to match, whatever their names.
 
 use quipu_api::exchange::message::{DELIVERY_TIME, Message};
-use quipu_api::group::arguments::is_honored;
+use quipu_api::group::arguments::HONORED;
 use quipu_protocol::types::TIME_MS_MIN;
 
 use super::arguments::invalid;
@@ -159,8 +159,7 @@ fn of_queue(name: &str, value: &Value) -> Support {
         | "x-delayed-retry-max"
         | "x-message-deduplication" => Support::Accepted,
         timeout::ARGUMENT => of_timeout(value),
-        _ if is_honored(name) => Support::Accepted,
-        _ => listed(name, &[]),
+        _ => listed(name, &HONORED),
     }
 }
 
@@ -197,9 +196,7 @@ mod tests {
     #[test]
     fn the_manual_names_every_honored_argument_and_every_hint() {
         let page = include_str!("../docs/clients/rabbitmq.md");
-        for name in
-            [&QUEUE_ARGUMENTS[..], &CONSUMER_ARGUMENTS, &EXCHANGE_ARGUMENTS, &HINTS].concat()
-        {
+        for name in [&HONORED[..], &CONSUMER_ARGUMENTS, &EXCHANGE_ARGUMENTS, &HINTS].concat() {
             assert!(page.contains(&format!("`{name}`")), "{name}");
         }
     }

@@ -390,19 +390,7 @@ fn print_status(
 mod tests {
     use clap::Parser as _;
 
-    use super::*;
     use crate::Cli;
-
-    #[test]
-    fn only_a_link_that_is_behind_is_detached_with_a_loss() {
-        let loss = |end_offset| {
-            let partition =
-                MirroredPartition { end_offset, origin_high_watermark: 50, ..Default::default() };
-            loss_of(&DescribeLinkResponse { partitions: vec![partition], ..Default::default() })
-        };
-        assert!(loss(3).unwrap().contains("lack 47 records"));
-        assert_eq!(loss(50), None);
-    }
 
     #[test]
     fn every_option_of_a_link_can_be_changed_alone() {

@@ -16,17 +16,20 @@ pub async fn of_link(
     call: RequestContext,
 ) -> Result<Vec<Loss>, Error> {
     let status = describe(context, &request.name, call).await?;
+    // Without `detach`, a link is deleted only if it has no mirrors.
+    Ok(Vec::from_iter(of_detaching(&request.name, &status).filter(|_| request.detach)))
+}
+
+fn of_detaching(link: &str, status: &api::DescribeLinkResponse) -> Option<Loss> {
     let lag: u64 = status.partitions.iter().map(MirroredPartition::lag).sum();
     let records = status.origin_error.is_none().then_some(lag);
     let lacking = match records {
-        // Such a link is deleted only if it has no mirrors.
-        _ if !request.detach => return Ok(Vec::new()),
-        Some(0) => return Ok(Vec::new()),
+        Some(0) => return None,
         Some(lag) => format!("The mirrors lack {}", count(lag, "record")),
         None => "The origin does not answer, so the mirrors may lack records".to_owned(),
     };
     let text = format!("{lacking}, which will never be copied. The origin may then delete them.");
-    Ok(vec![loss(LossKind::UncopiedRecords, (&request.name, ""), records, text)])
+    Some(loss(LossKind::UncopiedRecords, (link, ""), records, text))
 }
 
 /// Returns the loss of the records of a mirror that its origin lacks, if its link knows of any.
@@ -61,4 +64,22 @@ async fn describe(
 ) -> Result<api::DescribeLinkResponse, Error> {
     let request = api::DescribeLinkRequest { name: link.to_owned(), ..Default::default() };
     describe_all(context, request, call).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_link_that_is_behind_is_detached_with_a_loss() {
+        let loss = |end_offset| {
+            let partition =
+                MirroredPartition { end_offset, origin_high_watermark: 50, ..Default::default() };
+            let status =
+                api::DescribeLinkResponse { partitions: vec![partition], ..Default::default() };
+            of_detaching("hq", &status)
+        };
+        assert!(loss(3).unwrap().description.contains("lack 47 records"));
+        assert_eq!(loss(50), None);
+    }
 }

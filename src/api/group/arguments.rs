@@ -31,6 +31,21 @@ pub const ROUTING_KEY: &str = "x-dead-letter-routing-key";
 pub const STRATEGY: &str = "x-dead-letter-strategy";
 pub const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
 pub const QUEUE_TYPE: &str = "x-queue-type";
+/// The arguments of a queue that have an effect.
+pub const HONORED: [&str; 12] = [
+    CONSUMER_TIMEOUT,
+    DELIVERY_LIMIT,
+    EXCHANGE,
+    PRIORITY_ARGUMENT,
+    QUEUE_TYPE,
+    ROUTING_KEY,
+    STRATEGY,
+    "x-expires",
+    "x-max-length",
+    "x-message-ttl",
+    "x-overflow",
+    "x-single-active-consumer",
+];
 
 /// A queue as an AMQP client declares it.
 #[derive(Debug, Clone, Copy)]
@@ -210,20 +225,6 @@ impl From<InvalidArgument> for Error {
     }
 }
 
-/// Returns true for the arguments of a queue that have an effect.
-pub fn is_honored(name: &str) -> bool {
-    let others = [
-        "x-expires",
-        "x-max-length",
-        "x-message-ttl",
-        "x-overflow",
-        "x-single-active-consumer",
-        PRIORITY_ARGUMENT,
-    ];
-    [CONSUMER_TIMEOUT, DELIVERY_LIMIT, EXCHANGE, QUEUE_TYPE, ROUTING_KEY, STRATEGY].contains(&name)
-        || others.contains(&name)
-}
-
 /// Returns the queue for the declaration in a request, whose arguments are text.
 pub(crate) fn queue_of(given: &api::Declaration, is_upgraded: bool) -> Result<Group, Error> {
     if given.exclusive || given.auto_delete {
@@ -261,7 +262,9 @@ pub fn preview(declaration: &api::Declaration) -> Result<api::Group, Error> {
 /// Converts the text of an argument to the type that AMQP clients send.
 fn value_of(name: &str, text: &str) -> Result<Value, InvalidArgument> {
     match (name, text) {
-        _ if !is_honored(name) => Err(invalid(name, "it has no effect in Quipu, so leave it out")),
+        _ if !HONORED.contains(&name) => {
+            Err(invalid(name, "it has no effect in Quipu, so leave it out"))
+        }
         (QUEUE_TYPE, "classic" | "quorum") | (EXCHANGE | ROUTING_KEY, _) => Ok(text.into()),
         (QUEUE_TYPE, _) => Err(invalid(name, "use classic or quorum")),
         (CONSUMER_TIMEOUT, _) if !text.parse::<i64>().is_ok_and(|ms| ms >= 0) => {

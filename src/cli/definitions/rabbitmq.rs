@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quipu_api::exchange::message::{Value as AmqpValue, comparable};
-use quipu_api::group::arguments::{QUEUE_TYPE, is_honored};
+use quipu_api::group::arguments::{HONORED, QUEUE_TYPE};
 use quipu_api::names::{RESERVED_PREFIX, stored_name};
 use quipu_protocol::proto::v1::{self as api, Declaration};
 
@@ -154,7 +154,7 @@ impl Translation {
             arguments.insert(QUEUE_TYPE.to_owned(), kind.to_owned());
         }
         for (key, value) in entry.map("arguments")?.0 {
-            if is_honored(key) {
+            if HONORED.contains(&key.as_str()) {
                 arguments
                     .insert(key.clone(), value.text().map_err(|it| it.within(key))?.to_owned());
             } else {
