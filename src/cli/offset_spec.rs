@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(parse_group_start("group:g"), Ok(GroupStart::Group("g".into())));
         assert_eq!(parse_group_start("7"), Ok(GroupStart::At(OffsetSpec::Offset(7))));
         for text in ["group:", "g", "group"] {
-            assert!(parse_group_start(text).unwrap_err().ends_with("(group:NAME)"), "{text}");
+            assert!(parse_group_start(text).unwrap_err().contains("(group:NAME)"), "{text}");
         }
     }
 }

@@ -192,7 +192,7 @@ async fn only_calls_that_change_nothing_accept_get() {
     cluster.topic("t", 1).await;
     let address = cluster.nodes[0].address;
     let message = "?connect=v1&encoding=json&message=%7B%22name%22%3A%22t%22%7D";
-    let reads = ["Describe", "Fetch", "Find", "Get", "List", "Trace", "Verify", "Watch"];
+    let reads = ["Describe", "Fetch", "Find", "Get", "List", "Plan", "Trace", "Verify", "Watch"];
     for (method, _) in unary_calls() {
         let response = get(address, &format!("{}{message}", method.path())).await;
         let name = method.name().split('/').nth(1).unwrap();

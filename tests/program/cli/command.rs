@@ -230,7 +230,12 @@ async fn produce_accepts_the_output_of_consume() {
 
     out(&quipu(&fake, &produce, out(&written)).await);
     let both = content(&fake).await;
-    assert_eq!((both.len(), &both[..3], &both[3..]), (6, &first[..], &first[..]));
+    // A copy of a record without an event time gets the append time of the original.
+    let mut copies = first.clone();
+    for copy in &mut copies[1..] {
+        copy["event_time_ms"] = 1_700_000_000_000_i64.into();
+    }
+    assert_eq!((both.len(), &both[..3], &both[3..]), (6, &first[..], &copies[..]));
 
     let wrong = quipu(&fake, &produce, "{\"vaule\":\"v\"}\n").await;
     assert_eq!(wrong.status.code(), Some(1));
