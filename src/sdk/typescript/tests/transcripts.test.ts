@@ -118,9 +118,10 @@ class Application {
     const orders = this.#client.topic('orders')
     do {
       this.#retries = false
-      const method = this.#options.maxRecords ? 'consumeBatches' : 'consume'
+      const { maxRecords, maxWaitMs: _, ...single } = this.#options
       try {
-        for await (const item of orders[method](this.#options)) await this.#hold([item].flat())
+        const items = maxRecords ? orders.consumeBatches(this.#options) : orders.consume(single)
+        for await (const item of items) await this.#hold([item].flat())
       } catch (error) {
         if (error !== FAILURE) throw error
       }

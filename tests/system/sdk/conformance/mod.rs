@@ -270,6 +270,14 @@ impl Test {
         expected.sort();
         for &(_, name, _) in self.copiers() {
             self.wait_for_commits(name).await;
+            // The transaction of an interrupted attempt holds back readers until its timeout.
+            let wait = Wait::with_limit(&format!("all records in {name}"), 3 * TIMEOUT);
+            wait.until(async || {
+                let count = self.read(name).await.len();
+                if count >= sent.len() { Ok(()) } else { Err(count) }
+            })
+            .await
+            .unwrap();
             let mut copied: Vec<_> =
                 self.read(name).await.into_iter().map(|(_, value)| value).collect();
             copied.sort();

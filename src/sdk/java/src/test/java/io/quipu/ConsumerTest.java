@@ -46,7 +46,11 @@ final class ConsumerTest extends WithServer {
 
   @Test
   void backgroundLoopReportsItsFailure() {
-    Loop loop = topic.consumer(name).runAsync(seen::add);
+    Consumer<String> consumer = topic.consumer(name);
+    assertThrows(QuipuException.NotFound.class, () -> consumer.runAsync(seen::add));
+    client.createTopic(NewTopic.named(name));
+    topic.send("key", "value");
+    Loop loop = consumer.runAsync(_ -> client.topic("missing", Codec.TEXT).send("key", "value"));
     assertInstanceOf(QuipuException.NotFound.class, loop.done().handle((_, e) -> e).join());
     assertThrows(QuipuException.NotFound.class, loop::close);
   }
