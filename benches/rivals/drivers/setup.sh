@@ -59,7 +59,7 @@ POM
 # Needs the builds of both libraries, which `bash tests/run libraries` makes, and Kafka's jars.
 build_thin_drivers() {
     local built=$PWD/target/peers/libraries source=$PWD/benches/rivals/drivers/libraries
-    local path=$built:$PWD/src/sdk/java/target/classes:$PWD/src/sdk/java/target/dependency/*
+    local path="$built:$PWD/src/sdk/java/target/classes:$PWD/src/sdk/java/target/dependency/*"
     path+=:$(echo "$PWD"/target/peers/kafka/libs/kafka-clients-*.jar)
     npm install --silent --prefix "$built" @confluentinc/kafka-javascript@1.11.1 || return
     javac -d "$built" -cp "$path" "$source/Driver.java" || return
