@@ -106,8 +106,10 @@ export class Connection {
   async attempt<I extends DescMessage, O extends DescMessage>(
     method: Method<I, O>,
     request: MessageInitShape<I>,
-    { signal = this.closed, timeoutMs = Infinity, bytes = 0 }: CallOptions,
+    options: CallOptions,
   ): Promise<MessageShape<O>> {
+    const { signal = this.closed, bytes = 0 } = options
+    let { timeoutMs = Infinity } = options
     const deadline = performance.now() + timeoutMs
     const [channel, token] = await this.#prepare(timeoutMs, signal)
     const waitMs = WAITING_METHODS.includes(method.name) ? 30_000 : bytes / BYTES_PER_MS_MIN
