@@ -66,8 +66,9 @@ async fn a_former_primary_sets_aside_what_was_not_copied_and_resends_it() {
         kill(pair.standby());
         pair.standby().start_all().await;
     }
+    // A first batch that is stored, but not noted, counts as newer records of its own keys.
     for topic in diverged(&operator).await {
-        resend(&operator, &topic, false).await.unwrap();
+        resend(&operator, &topic, true).await.unwrap();
     }
     let expected = Vec::from_iter((0..100).chain(5_000..5_010).chain(100..2_600));
     assert_eq!(values(&client, TOPIC).await, expected);
