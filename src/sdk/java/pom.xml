@@ -12,7 +12,7 @@
     <protos>${project.basedir}/../../../proto</protos>
     <grpc.version>1.86.0</grpc.version>
     <!-- Generated code refuses an older runtime, and Spring Boot chooses the runtime's version. -->
-    <protobuf.version>4.33.2</protobuf.version>
+    <protobuf.version>4.36.2</protobuf.version>
     <slf4j.version>2.0.20</slf4j.version>
   </properties>
   <dependencies>
