@@ -152,6 +152,7 @@ fn earlier_deletions(before: &Topic, after: &Topic) -> Vec<(LossKind, String)> {
         );
         found.push((LossKind::Tombstones, text));
     }
+    // A period that is absent or unreadable on one side only counts as possibly shorter.
     let seconds = |topic: &Topic| topic.settings.get(SQS_RETENTION)?.parse::<u64>().ok();
     let may_be_shorter = match (seconds(before), seconds(after)) {
         (Some(old), Some(new)) => new < old,

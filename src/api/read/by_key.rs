@@ -44,6 +44,7 @@ impl KeyRead<'_> {
         let is_new = |keys: &LogKeys| keys.known_end(offsets.start) == offsets.start;
         let mut building = None;
         if is_new(&keys) && !keys.is_full() {
+            // The lock only avoids a second scan. Without it, this read scans by itself.
             building = timeout(BUILDER_WAIT, keys.building.lock()).await.ok();
         }
         let high_watermark = self.handle.status().high_watermark;
