@@ -36,9 +36,9 @@ ENDINGS = {
     "shell": ".bash .sh",
     # Documents, settings and data.
     "no code": """
-        .bin .cfg .css .gz .html .json .lock .log .md .patch .png .properties .service .svg .sysusers
-        .toml .tpl .txt .xml .yaml .yml .dockerignore .editorconfig .gitattributes .gitignore
-        .python-version /Dockerfile /LICENSE /go.mod /go.sum /py.typed
+        .bin .cfg .css .gz .html .json .lock .log .md .patch .png .properties .service .svg
+        .sysusers .toml .tpl .txt .xml .yaml .yml .dockerignore .editorconfig .gitattributes
+        .gitignore .python-version /Dockerfile /LICENSE /go.mod /go.sum /py.typed
     """,
 }
 INTERPRETERS = {"bash": "shell", "node": "javascript", "python3": "python", "sh": "shell"}
