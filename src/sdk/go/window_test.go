@@ -79,11 +79,13 @@ func TestTheWindowGrowsWithOnePartitionAndWithCompression(t *testing.T) {
 }
 
 func TestTheWindowProtectsASlowLinkEvenIfRecordsStopShrinking(t *testing.T) {
-	for _, lanes := range []int{1, 16} {
+	// The calls of several lanes reach the link in any order. One that overtakes the others is
+	// answered early and doubles the window once, which may then hold two seconds and a call more.
+	for lanes, limit := range map[int]time.Duration{1: 2 * windowTarget, 16: countsFor} {
 		for _, compress := range []bool{false, true} {
 			link := scriptedLink{bytesPerSecond: 250e3}
 			link.upload(t, compress, lanes, func(number int) int { return 50 + number/4000*700 })
-			if link.longest > 2*windowTarget {
+			if link.longest > limit {
 				t.Errorf("%d lanes, compress %v: a call has waited for %v", lanes, compress, link.longest)
 			}
 		}
