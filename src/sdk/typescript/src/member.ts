@@ -64,6 +64,7 @@ export class Member implements AsyncDisposable {
   #buffer: Chunk[] = []
   #hasTakenChunk = false
   #heardAt = 0
+  #tickedAt = performance.now()
   #joinedAt = Infinity
   #isLeaving = false
   #hasSentLeave = false
@@ -286,6 +287,7 @@ export class Member implements AsyncDisposable {
   #tick(): void {
     const now = performance.now()
     this.#checkLease(now)
+    this.#tickedAt = now
     this.#commit()
     this.#leaveIfReady()
     // The node has such a timer, too, but that begins anew with each stream.
@@ -299,7 +301,11 @@ export class Member implements AsyncDisposable {
    */
   #checkLease(now: number): void {
     const limit = 2.5 * (this.#joined?.heartbeatIntervalMs ?? Infinity)
-    if (this.#stream && now - this.#heardAt > limit) this.#closeStream()
+    if (!this.#stream || now - this.#heardAt <= limit) return
+    this.#closeStream()
+    if (now - this.#tickedAt < limit / 2) return
+    const seconds = Math.round((now - this.#tickedAt) / 1000)
+    this.#warn(`may repeat its last records, because the event loop was blocked for ${seconds} s`)
   }
 
   #hang(): void {

@@ -27,6 +27,7 @@ class Application {
   #outcome
   #retries = false
   #hasEnded = false
+  #warnings = []
   #error
 
   constructor(node, timers, { max_records, max_wait_ms, processing_timeout_ms = 60_000, ...rest }) {
@@ -42,7 +43,7 @@ class Application {
       onGap: ({ partition, fromOffset: from, toOffset: to }) =>
         this.#hold({ kind: 'gap', partition, from, to }),
     }
-    const logger = { warn() {}, error() {} }
+    const logger = { warn: (text) => this.#warnings.push(text), error() {} }
     const settings = new Settings('node', { token: () => `quipu_${this.#token}`, logger })
     this.#client = new Client(new Connection(settings, () => node))
     this.#run()
@@ -95,6 +96,15 @@ class Application {
     this.#options.maxRecords = max_records ?? this.#options.maxRecords
     this.#retries = true
     this.#leaveLoop()
+  }
+
+  do_block({ ms }) {
+    const late = Date.now() + ms
+    performance.now = () => Math.max(Date.now(), late)
+  }
+
+  do_expect_warning({ text }) {
+    assert.match(this.#warnings.join(), new RegExp(text))
   }
 
   do_renew_token() {
@@ -184,6 +194,16 @@ const STOP_AFTER_A_BROKEN_STREAM = [
   { do: 'expect_left' },
 ]
 transcripts.push(['a stop rejoins in order to commit', { steps: STOP_AFTER_A_BROKEN_STREAM }])
+
+const BLOCKED_EVENT_LOOP = [
+  { do: 'assign', partition: 0 },
+  { do: 'append', partition: 0, records: [0] },
+  { do: 'take', records: { 0: [0] } },
+  { do: 'block', ms: 60_000 },
+  { do: 'wait', ms: 200 },
+  { do: 'expect_warning', text: 'the event loop was blocked for 60 s' },
+]
+transcripts.push(['a blocked event loop is reported', { steps: BLOCKED_EVENT_LOOP }])
 
 for (const [file, { needs = [], options = {}, steps }] of transcripts) {
   assert(needs.every((feature) => [...MISSING, 'read_ahead'].includes(feature)))
