@@ -56,7 +56,7 @@ pub enum Rejection {
     #[error("group {0:?} already exists")]
     GroupExists(String),
     /// The group does not exist.
-    #[error("group {0:?} does not exist")]
+    #[error("group or queue {0:?} does not exist")]
     UnknownGroup(String),
     /// The group has active members.
     #[error("group {group:?} has {members} active members; stop them, or use force")]
