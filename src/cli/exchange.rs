@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::ensure;
 use quipu_client::Client;
+use quipu_engine::cluster::command;
 use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{
     BindRequest, Binding, CreateExchangeRequest, DeleteExchangeRequest, Exchange, ExchangeType,
@@ -213,6 +214,13 @@ impl Create {
                 tell(format!("warning: exchange {} exists with other settings", self.name));
             }
             return output.result(&ApiMessage::of(known), &text);
+        }
+        // The cluster accepts any name, as RabbitMQ does, and would discard the records.
+        if let Some(name) = &self.alternate
+            && command::Exchange::predeclared(name).is_none()
+            && client.list_exchanges(name).await?.iter().all(|known| known.name != *name)
+        {
+            anyhow::bail!("the alternate exchange {name} does not exist; create it first");
         }
         client.call(CreateExchangeRequest { exchange: Some(exchange.clone()) }).await?;
         let text = format!("created exchange {} of type {}", self.name, type_name(&exchange));

@@ -8,7 +8,7 @@ mod skip;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use quipu_client::{Client, ErrorReason, GroupStart};
+use quipu_client::{Client, Error, ErrorReason, GroupStart};
 use quipu_protocol::proto::v1::{
     CreateGroupRequest, DeleteGroupRequest, Group, GroupMode, GroupSummary, OffsetReset,
     ResetOffsetsRequest, SubscribeRequest, TopicPartitions,
@@ -21,7 +21,7 @@ use super::confirmation::{Approval, Confirmation, Subject};
 use super::connection::{usage_error, with_group_hint, with_topic_hint};
 use super::creation::IfExists;
 use super::offset_spec::{Consent, parse_group_start};
-use super::output::Output;
+use super::output::{Output, tell};
 use super::{ExitStatus, completions};
 
 #[derive(Debug, clap::Args)]
@@ -79,9 +79,8 @@ struct Create {
     idle_expiry: Option<Duration>,
     #[command(flatten)]
     if_exists: IfExists,
-    /// Validate the request without applying it
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// The options of `list`, for groups and queues.
@@ -219,12 +218,11 @@ impl Create {
             start: Some(start(self.from.clone(), self.consent).into()),
             session_timeout_ms: u32::try_from(self.session_timeout.as_millis()).unwrap_or(u32::MAX),
             idle_expiry_ms: self.idle_expiry.map_or(0, milliseconds),
-            validate_only: self.dry_run,
             filter: self.filter.clone().unwrap_or_default(),
             ..CreateGroupRequest::default()
         };
         let topic = self.topics.first().map_or("", String::as_str);
-        let created = client.create_group(request).await;
+        let created = create(client, self.confirmation, request).await?;
         if self.if_exists.accepts(&created) {
             let group = client.describe_group(&self.name).await?;
             anyhow::ensure!(
@@ -240,8 +238,30 @@ impl Create {
             );
         }
         let group = with_topic_hint(client, topic, async { created }).await?;
-        let done = if self.dry_run { "valid" } else { "created" };
+        let done = if self.confirmation.dry_run { "valid" } else { "created" };
         print::changed(&group, None, &format!("{done} group {}", self.name), output)
+    }
+}
+
+/// Creates a group or a queue once the user has confirmed its losses. A dry run prints them, and
+/// returns the group as it would be. The inner error is that of the cluster.
+pub(super) async fn create(
+    client: &Client,
+    confirmation: Confirmation,
+    request: CreateGroupRequest,
+) -> anyhow::Result<Result<Group, Error>> {
+    let created = async {
+        if confirmation.dry_run {
+            for loss in client.plan_change(request.clone().into()).await? {
+                tell(loss.description);
+            }
+            return Ok(client.call(CreateGroupRequest { validate_only: true, ..request }).await?);
+        }
+        confirmation.change(client, Subject::Other, request).await
+    };
+    match created.await {
+        Ok(created) => Ok(Ok(created.group.unwrap_or_default())),
+        Err(error) => error.downcast().map(Err),
     }
 }
 

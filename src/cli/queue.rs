@@ -65,7 +65,7 @@ enum Subcommand {
 
 /// The options of `quipu queue create`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = CREATE_HELP)]
+#[command(after_help = CREATE_HELP, mut_arg("dry_run", |it| it.requires("topics")))]
 struct Create {
     /// Name: 1 to 249 of A-Z a-z 0-9 . _ -
     name: String,
@@ -97,9 +97,8 @@ struct Create {
     settings: QueueSettings,
     #[command(flatten)]
     if_exists: IfExists,
-    /// Validate the request without applying it
-    #[arg(long, requires = "topics")]
-    dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// The options of `quipu queue alter`.
@@ -223,13 +222,13 @@ async fn find(client: &Client, name: &str) -> anyhow::Result<Group> {
 impl Create {
     async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         let name = &self.name;
+        let dry_run = self.confirmation.dry_run;
         let secret = self.settings.lacks_secret().then(new_secret);
         let mode = if self.keyed { GroupMode::KeyedQueue } else { GroupMode::Queue };
         let mut request = CreateGroupRequest {
             name: name.clone(),
             mode: mode.into(),
             topics: self.topics.clone(),
-            validate_only: self.dry_run,
             max_attempts: self.settings.max_attempts.unwrap_or(0),
             filter: self.filter.clone().unwrap_or_default(),
             ttl_ms: self.settings.ttl.map_or(0, milliseconds),
@@ -240,7 +239,7 @@ impl Create {
             dead_letter_route: self.settings.dead_letter_route(),
             ..CreateGroupRequest::default()
         };
-        let mut text = format!("{} queue {name}", if self.dry_run { "valid" } else { "created" });
+        let mut text = format!("{} queue {name}", if dry_run { "valid" } else { "created" });
         if self.topics.is_empty() && self.from.is_none() {
             let limits = if self.keep.is_empty() { &[Keep::UntilConsumed][..] } else { &self.keep };
             let config = HashMap::from_iter(keep::settings(limits, &[]));
@@ -253,7 +252,7 @@ impl Create {
                 request.topics.push(name.clone());
             }
         }
-        let created = client.create_group(request).await;
+        let created = group::create(client, self.confirmation, request).await?;
         match created.as_ref().map_err(quipu_client::Error::reason) {
             Err(ErrorReason::GroupExists) => {
                 let text = self.if_exists.found("queue", name)?;
@@ -268,7 +267,7 @@ impl Create {
         let queue =
             with_topic_hint(client, self.topics.first().unwrap_or(name), async { created }).await?;
         // A dry run creates no webhook, so its secret would never sign a request.
-        let secret = if self.dry_run { None } else { secret };
+        let secret = if dry_run { None } else { secret };
         print::changed(&queue, secret, &text, output)
     }
 }

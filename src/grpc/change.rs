@@ -21,8 +21,8 @@ use crate::calls::users_need_tls;
 macro_rules! with_request {
     ($change:expr, |$request:ident| $body:expr) => {
         with_request!($change, $request, $body, AlterTopic DeleteTopic DeleteRecords
-            DeleteAllRecords AlterGroup Subscribe Unsubscribe ResetOffsets DeleteGroup Unbind
-            DeleteExchange AlterUser DeleteUser DeleteLink)
+            DeleteAllRecords CreateGroup AlterGroup Subscribe Unsubscribe ResetOffsets DeleteGroup
+            Unbind DeleteExchange AlterUser DeleteUser DeleteLink)
     };
     ($change:expr, $request:ident, $body:expr, $($call:ident)*) => {
         match $change {
@@ -93,6 +93,7 @@ async fn losses(
         }
         Request::DeleteRecords(request) => planner.delete_records(request).await,
         Request::DeleteAllRecords(request) => planner.delete_all_records(request).await,
+        Request::CreateGroup(request) => planner.create_group(request).await,
         Request::AlterGroup(request) => planner.alter_group(request).await,
         Request::Subscribe(request) => planner.subscribe(request).await,
         Request::Unsubscribe(request) => planner.unsubscribe(request).await,
@@ -138,6 +139,9 @@ async fn execute(
         }
         Request::DeleteAllRecords(it) => {
             Response::DeleteAllRecords(topic::describe::delete_all_records(state, it, call).await?)
+        }
+        Request::CreateGroup(it) => {
+            Response::CreateGroup(group::admin::create(state, it, call).await?)
         }
         Request::AlterGroup(it) => {
             Response::AlterGroup(group::admin::alter(state, it, call).await?)

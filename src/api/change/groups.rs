@@ -77,6 +77,9 @@ impl Planner<'_> {
     pub async fn subscribe(&self, request: &api::SubscribeRequest) -> Result<Vec<Loss>, Error> {
         let api::SubscribeRequest { group, topic, filter, .. } = request;
         let (state, group) = find_group(self.context, group).await?;
+        if group.entry_for(topic).is_none() {
+            return self.add_topic(&state, &group, request).await;
+        }
         let is_present =
             group.subscriptions.iter().any(|it| it.topic == *topic && it.filter == *filter);
         if convert::parse_filter(filter)?.is_none() || is_present {

@@ -8,6 +8,7 @@
 //! | `topics` | the deletion of topics and records |
 //! | `retention` | the settings of topics |
 //! | `groups` | groups and queues |
+//! | `first_reader` | new groups and subscriptions |
 //! | `routes` | exchanges, bindings and users |
 //! | `definitions` | ListDefinitions, from which `quipu apply` plans its changes |
 //!
@@ -16,6 +17,7 @@
 //! * A loss names only groups that the caller may see, and counts the others.
 
 pub mod definitions;
+mod first_reader;
 mod groups;
 mod retention;
 mod routes;

@@ -64,7 +64,7 @@ impl Planner<'_> {
                 let first_ms = now_ms().saturating_sub_unsigned(Limits::of(&after).any_ms).max(0);
                 let all = 0..topic.partitions.len() as u32;
                 let end = OffsetSpec::Time(first_ms, Clock::Append);
-                records = self.count(topic, all, end, NEVER).await;
+                records = self.count(topic, all, end, |_| NEVER).await;
                 text = format!("{} {text}", some(records, "record"));
             }
             losses.push(of_topic(kind, topic, records, text));

@@ -72,7 +72,7 @@ impl Planner<'_> {
         let found = self.context.lookup(name, topic_id).await?;
         let topic = found.topic();
         let only = *partition..partition + 1;
-        let records = self.count(topic, only, OffsetSpec::Acknowledged, *before_offset).await;
+        let records = self.count(topic, only, OffsetSpec::Acknowledged, |_| *before_offset).await;
         let text = format!(
             "{} of {name}/{partition} will be deleted. Its queues, if any, also lose their \
              unfinished records and dead letters before that offset, which this count may omit.",
@@ -103,22 +103,23 @@ impl Planner<'_> {
 
     pub(super) async fn count_all(&self, topic: &Topic) -> Option<u64> {
         let all = 0..topic.partitions.len() as u32;
-        self.count(topic, all, OffsetSpec::Acknowledged, u64::MAX).await
+        self.count(topic, all, OffsetSpec::Acknowledged, |_| u64::MAX).await
     }
 
-    /// Counts the records of some partitions that precede both `end` and `before_offset`.
+    /// Counts the records of some partitions that precede both `end` and their `before_offset`.
     pub(super) async fn count(
         &self,
         topic: &Topic,
         partitions: Range<u32>,
         end: OffsetSpec,
-        before_offset: u64,
+        before_offset: impl Fn(u32) -> u64,
     ) -> Option<u64> {
         let targets = partitions.map(|partition| (end, partitions::target(topic, partition)));
         // The reason does not matter: the change may be the remedy for a broken partition.
         let found = look_up(self.context, &topic.name, targets.collect(), self.counting()).await;
         let records = |found: &api::PartitionOffset| {
-            skips::count(&found.skips, found.log_start_offset..found.offset.min(before_offset))
+            let end = found.offset.min(before_offset(found.partition));
+            skips::count(&found.skips, found.log_start_offset..end)
         };
         Some(found.ok()?.iter().map(records).sum())
     }

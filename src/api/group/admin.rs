@@ -52,10 +52,31 @@ pub const ATTEMPTS_MAX: u32 = 1_000;
 /// group without storing it.
 pub async fn create(
     context: &Context,
-
-    mut request: api::CreateGroupRequest,
+    request: api::CreateGroupRequest,
     call: RequestContext,
 ) -> Result<api::CreateGroupResponse, Error> {
+    let group = prepare(context, request.clone(), call).await?;
+    if let Some(topic) = &request.own_topic {
+        queues::create(context, &group, topic, None, call).await?;
+    } else if !request.validate_only {
+        let stored = StoredGroup::of_new(&group, context.level());
+        let create = CommandKind::CreateGroup(CreateGroup { group: stored });
+        let exists = |state: &State| state.groups().get(group.id).is_some();
+        context.propose_until(call.deadline, create, exists).await?;
+        // The closure selects all topics of the group.
+        hold_records(context, &group, |_| true, call).await?;
+    }
+    // The empty token selects the first page of the partitions.
+    let (group, _) = shown(&context.node().state(), &group, "")?;
+    Ok(api::CreateGroupResponse { group: Some(group) })
+}
+
+/// Checks a request, and returns the group that it would create, with its start offsets.
+pub(crate) async fn prepare(
+    context: &Context,
+    mut request: api::CreateGroupRequest,
+    call: RequestContext,
+) -> Result<Group, Error> {
     let start = if request.own_topic.is_some() {
         if !request.topics.is_empty() || request.start.is_some() || request.validate_only {
             return Err(Error::field("own_topic", "given without topics, start and validate_only"));
@@ -86,24 +107,12 @@ pub async fn create(
         Ok(state)
     };
     let state = context.find_newest(find).await?;
-    if let Some(topic) = &request.own_topic {
-        queues::create(context, &group, topic, None, call).await?;
-    } else {
+    if request.own_topic.is_none() {
         group.starts =
             partitions::start_offsets(context, &partitions::all(&state, &group), &start, call)
                 .await?;
     }
-    if request.own_topic.is_none() && !request.validate_only {
-        let stored = StoredGroup::of_new(&group, context.level());
-        let create = CommandKind::CreateGroup(CreateGroup { group: stored });
-        let exists = |state: &State| state.groups().get(group.id).is_some();
-        context.propose_until(call.deadline, create, exists).await?;
-        // The closure selects all topics of the group.
-        hold_records(context, &group, |_| true, call).await?;
-    }
-    // The empty token selects the first page of the partitions.
-    let (group, _) = shown(&context.node().state(), &group, "")?;
-    Ok(api::CreateGroupResponse { group: Some(group) })
+    Ok(group)
 }
 
 /// Registers a group in its partitions, so that they keep the records that the group needs. Only

@@ -113,7 +113,7 @@ impl Args {
             notes.extend(edit.notes.iter().map(|note| format!("{}: {note}", edit.title())));
         }
         edits.retain(|edit| !edit.steps.is_empty());
-        self.preview(&mut edits, client).await?;
+        self.preview(&mut edits, client, &present).await?;
         // Other commands take a closed pipe for success, but this one has not done its work yet.
         self.print(&edits, &notes, output)
             .map_err(|error| anyhow!("cannot print the plan, so nothing was changed: {error}"))?;
@@ -135,11 +135,16 @@ impl Args {
         Ok(ExitStatus::Good)
     }
 
-    async fn preview(&self, edits: &mut [Edit], client: &Client) -> anyhow::Result<()> {
+    async fn preview(
+        &self,
+        edits: &mut [Edit],
+        client: &Client,
+        present: &Present,
+    ) -> anyhow::Result<()> {
         let previews = edits.iter_mut().map(|edit| async move {
             let place = self.place_of(edit);
             for step in &mut edit.steps {
-                step.preview(client).await.with_context(|| place.clone())?;
+                step.preview(client, present).await.with_context(|| place.clone())?;
             }
             Ok(())
         });

@@ -1,13 +1,16 @@
 //! Finds out what a cluster will contain after `quipu apply`, and checks that the objects of the
 //! file fit into that. No I/O.
 
+use quipu_client::{GroupStart, OffsetSpec};
 use quipu_engine::cluster::command::{CLEANUP_POLICY, is_compacted};
 use quipu_engine::group::subscription::is_pattern;
 use quipu_protocol::proto::v1::{DeadLetterRoute, GroupMode};
+use quipu_protocol::types::now_ms;
 
 use super::document::Mistake;
 use super::model::{Binding, Definitions, Exchange, Group, Kind};
 use super::present::Present;
+use crate::offset_spec::time_of;
 
 /// Returns the definitions that a cluster has after a file is applied. Whatever the cluster has
 /// and the result lacks must be deleted.
@@ -38,12 +41,21 @@ pub(super) fn mistakes(
     let mut found = Vec::new();
     for (name, group) in &wanted.groups {
         let checked = check_topics(name, group, present, after)
+            .and_then(|()| check_start(name, group, present))
             .and_then(|()| check_closed(name, group, present))
             .and_then(|()| check_route(name, group, present, after));
         let place = format!("{} {name}", group.kind().name());
         found.extend(checked.err().map(|text| Mistake::new(group.line, text).within(place)));
     }
     for (name, exchange) in &wanted.exchanges {
+        let alternate = &exchange.settings.alternate;
+        let is_new = !present.definitions.exchanges.contains_key(name);
+        if is_new
+            && !alternate.is_empty()
+            && let Err(text) = check_exchange(alternate, after)
+        {
+            found.push(Mistake::new(exchange.line, text).within(format!("exchange {name}")));
+        }
         for (binding, line) in &exchange.bindings {
             let mistake = check_binding(binding, after).err().map(|text| Mistake::new(*line, text));
             found.extend(mistake.map(|it| it.within(format!("exchange {name}"))));
@@ -100,6 +112,30 @@ fn check_topics(
     }
 }
 
+/// Checks `from` as far as the cluster cannot, because it does not have the topics yet.
+fn check_start(name: &str, group: &Group, present: &Present) -> Result<(), String> {
+    let known = present.definitions.groups.get(name);
+    let mut added =
+        group.topics.iter().filter(|it| known.is_none_or(|old| !old.topics.contains(it)));
+    let is_absent = |topic: &&String| !is_pattern(topic) && !present.topics.contains_key(*topic);
+    let Some((start, text)) = group.from.as_ref().filter(|_| added.clone().next().is_some()) else {
+        return Ok(());
+    };
+    let problem = match start {
+        GroupStart::Group(other) if !present.groups.contains_key(other) => {
+            Some(format!("the cluster has no group {other}"))
+        }
+        GroupStart::Group(_) => None,
+        GroupStart::At(OffsetSpec::Offset(1..)) => {
+            added.find(is_absent).map(|topic| format!("the new topic {topic} will be empty"))
+        }
+        GroupStart::At(spec) => time_of(*spec)
+            .filter(|time_ms| *time_ms > now_ms())
+            .map(|_| "the time is in the future; to skip all records, use `latest`".to_owned()),
+    };
+    problem.map_or(Ok(()), |problem| Err(format!("from: {text}: {problem}")))
+}
+
 fn check_closed(name: &str, queue: &Group, present: &Present) -> Result<(), String> {
     if !queue.settings.is_closed() {
         return Ok(());
@@ -143,14 +179,18 @@ fn check_route(
 fn check_binding(binding: &Binding, after: &Definitions) -> Result<(), String> {
     let name = &binding.destination;
     if binding.is_to_exchange {
-        let exists = after.exchanges.contains_key(name) || Exchange::predeclared(name).is_some();
-        return if exists { Ok(()) } else { Err(missing(Kind::Exchange, name)) };
+        return check_exchange(name, after);
     }
     match after.groups.get(name).filter(|group| group.kind() == Kind::Queue) {
         Some(queue) if queue.entries(name).any(|topic| topic == name) => Ok(()),
         Some(_) => Err(format!("the queue {name} needs a topic of its own name for a binding")),
         None => Err(missing(Kind::Queue, name)),
     }
+}
+
+fn check_exchange(name: &str, after: &Definitions) -> Result<(), String> {
+    let exists = after.exchanges.contains_key(name) || Exchange::predeclared(name).is_some();
+    if exists { Ok(()) } else { Err(missing(Kind::Exchange, name)) }
 }
 
 fn missing(kind: Kind, name: &str) -> String {

@@ -10,7 +10,7 @@ use quipu_api::group::arguments;
 use quipu_client::GroupStart;
 use quipu_engine::partition::FAILURES_MAX;
 use quipu_protocol::proto::v1::{
-    self as api, DeadLetterRoute, Declaration, GroupMode, MaxLength, Permission,
+    self as api, DeadLetterRoute, Declaration, ExchangeType, GroupMode, MaxLength, Permission,
 };
 
 /// The attempts of a quorum queue without a delivery limit, which still counts its deliveries.
@@ -221,6 +221,20 @@ impl Exchange {
 }
 
 impl Binding {
+    /// Returns the part that an exchange does not compare. It is no mistake, because AMQP clients
+    /// create such bindings, and a dump must stay applicable.
+    pub(super) fn ignored_by(&self, kind: ExchangeType) -> Option<&'static str> {
+        let key =
+            !self.key.is_empty() && matches!(kind, ExchangeType::Fanout | ExchangeType::Headers);
+        let headers = !self.headers.is_empty() && kind != ExchangeType::Headers;
+        match (key, headers) {
+            (true, true) => Some("key and the headers"),
+            (true, false) => Some("key"),
+            (false, true) => Some("headers"),
+            (false, false) => None,
+        }
+    }
+
     pub(super) fn message(&self, source: &str) -> api::Binding {
         api::Binding {
             source: source.to_owned(),

@@ -236,7 +236,11 @@ impl Edit {
         }
         let known = old.map_or_default(|old| old.bindings.clone());
         for binding in new.bindings.keys().filter(|binding| !known.contains_key(binding)) {
-            self.details.push(format!("bind {}", write::binding(binding).to_line()));
+            let line = write::binding(binding).to_line();
+            self.details.push(match binding.ignored_by(new.settings.r#type()) {
+                Some(part) => format!("bind {line}, but this type of exchange ignores the {part}"),
+                None => format!("bind {line}"),
+            });
             let request = api::BindRequest { binding: Some(binding.message(&self.name)) };
             self.push(Phase::Bindings, Request::Bind(request));
         }

@@ -44,7 +44,14 @@ impl Edit {
             own.partitions = own.partitions.or(known.partitions);
         }
         shown.settings.breaker = new.settings.breaker.filter(|it| *it != default_breaker(found));
-        self.describe(Some(write::group(&name, old)), &write::group(&name, &shown));
+        let mut before = old.clone();
+        if let (Some(own), Some(known)) = (&mut shown.own_topic, &mut before.own_topic)
+            && own.partitions == known.partitions
+        {
+            // Whether the number is written depends on the other settings.
+            (own.partitions, known.partitions) = (None, None);
+        }
+        self.describe(Some(write::group(&name, &before)), &write::group(&name, &shown));
         if let Some(own) = &new.own_topic {
             for topic in found.own_topics.iter().filter_map(|topic| present.topics.get(topic)) {
                 self.alter_topic(own, topic, Phase::OwnTopics)?;
@@ -149,7 +156,9 @@ impl Edit {
             }
             let is_ending = known.iter().any(|it| it.topic == topic && it.ending);
             if is_ending {
-                self.details.push(format!("it has left {topic}, and returns at its latest offset"));
+                self.details.push(format!(
+                    "it returns to {topic}, without any records that it has passed since it left"
+                ));
             }
             let request = api::SubscribeRequest {
                 group: group.clone(),
@@ -160,7 +169,17 @@ impl Edit {
             };
             match self.action {
                 Action::Create => {
-                    self.push(Phase::Subscriptions, Request::SubscribeNewGroup(request));
+                    let alone = api::CreateGroupRequest {
+                        name: group.clone(),
+                        mode: new.mode.into(),
+                        topics: vec![request.topic.clone()],
+                        start: request.start.clone(),
+                        filter: request.filter.clone(),
+                        ttl_ms: new.settings.ttl_ms,
+                        ..api::CreateGroupRequest::default()
+                    };
+                    let request = Request::SubscribeNewGroup(request, Box::new(alone));
+                    self.push(Phase::Subscriptions, request);
                 }
                 _ => self.push(Phase::Subscriptions, Request::change(request)),
             }
@@ -175,8 +194,11 @@ impl Edit {
         let kept = old.topics.iter().filter(|topic| new.topics.contains(topic));
         let added = new.topics.iter().filter(|topic| !old.topics.contains(topic));
         if is_queue && !kept.chain(added).eq(&new.topics) {
-            let text = "the order of its topics, and thus their priority, cannot be changed";
-            self.notes.push(text.to_owned());
+            return Err(format!(
+                "the order of its topics is their priority, which cannot be changed; keep {}, and \
+                 put new topics last",
+                old.topics.join(", ")
+            ));
         }
         Ok(())
     }

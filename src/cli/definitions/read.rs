@@ -244,6 +244,9 @@ fn with_topics(mut group: Group, name: &str, fields: Fields<'_>) -> Result<Group
     }
     group.filters.retain(|_, filter| !filter.is_empty());
     let start = |node: &Node| {
+        if group.topics.is_empty() {
+            return Err(node.mistake("it needs `topics`"));
+        }
         let text = node.amount()?;
         Ok((parse_group_start(text).map_err(|error| node.mistake(error))?, text.to_owned()))
     };

@@ -1,8 +1,10 @@
 //! The single requests of a plan, and the order in which they are sent.
 
 use quipu_client::{Client, Error};
+use quipu_engine::group::subscription::is_pattern;
 use quipu_protocol::proto::v1::{self as api, Change, Loss};
 
+use super::present::Present;
 use crate::output::tell;
 
 /// The phases of `quipu apply`, in their order. Whatever adds comes before whatever removes, so
@@ -55,8 +57,9 @@ pub(super) enum Request {
     Change(Box<Change>),
     /// Completes a queue that this run creates, so the cluster cannot plan it.
     AlterNewQueue(Box<api::AlterGroupRequest>),
-    /// Completes a group that this run creates.
-    SubscribeNewGroup(api::SubscribeRequest),
+    /// Completes a group that this run creates. It has the losses of a new group that reads only
+    /// this topic, which the cluster can plan.
+    SubscribeNewGroup(api::SubscribeRequest, Box<api::CreateGroupRequest>),
 }
 
 impl Phase {
@@ -80,12 +83,24 @@ impl Request {
 
 impl Step {
     /// Lets the cluster check the request as far as it can, and notes its losses.
-    pub(super) async fn preview(&mut self, client: &Client) -> Result<(), Error> {
+    pub(super) async fn preview(
+        &mut self,
+        client: &Client,
+        present: &Present,
+    ) -> Result<(), Error> {
         match &self.request {
             Request::CreateTopic(request) => {
                 client
                     .call(api::CreateTopicRequest { validate_only: true, ..request.clone() })
                     .await?;
+            }
+            Request::CreateGroup(request) | Request::SubscribeNewGroup(_, request) => {
+                // A topic that this run creates has nothing to lose.
+                let mut request = *request.clone();
+                request.topics.retain(|it| is_pattern(it) || present.topics.contains_key(it));
+                if !request.topics.is_empty() {
+                    self.losses = client.plan_change(request.into()).await?;
+                }
             }
             Request::Change(change) => self.losses = client.plan_change(*change.clone()).await?,
             _ => {}
@@ -97,13 +112,13 @@ impl Step {
         match &self.request {
             Request::CreateTopic(request) => client.call(request.clone()).await.map(drop),
             Request::AddPartitions(request) => client.call(request.clone()).await.map(drop),
-            Request::CreateGroup(request) => client.call(*request.clone()).await.map(drop),
+            Request::CreateGroup(request) => self.apply(client, &(*request.clone()).into()).await,
             Request::CreateAmqpQueue(request) => client.call(*request.clone()).await.map(drop),
             Request::CreateExchange(request) => client.call(request.clone()).await.map(drop),
             Request::Bind(request) => client.call(request.clone()).await.map(drop),
             Request::CreateUser(request) => client.call(request.clone()).await.map(drop),
             Request::AlterNewQueue(request) => client.call(*request.clone()).await.map(drop),
-            Request::SubscribeNewGroup(request) => client.call(request.clone()).await.map(drop),
+            Request::SubscribeNewGroup(request, _) => client.call(request.clone()).await.map(drop),
             Request::Change(change) => self.apply(client, change).await,
         }
     }

@@ -43,6 +43,7 @@ plannable! {
     DeleteTopic(DeleteTopicRequest),
     DeleteRecords(DeleteRecordsRequest),
     DeleteAllRecords(DeleteAllRecordsRequest),
+    CreateGroup(CreateGroupRequest),
     AlterGroup(AlterGroupRequest),
     Subscribe(SubscribeRequest),
     Unsubscribe(UnsubscribeRequest),

@@ -37,7 +37,7 @@ const (
 	LossKind_LOSS_KIND_RECORDS_BY_SIZE LossKind = 3
 	// A topic deletes consumed records earlier.
 	LossKind_LOSS_KIND_CONSUMED_RECORDS LossKind = 4
-	// A topic no longer keeps records until its groups have read them.
+	// A topic that keeps records until they are consumed deletes some that nobody has read.
 	LossKind_LOSS_KIND_UNREAD_RECORDS LossKind = 5
 	// Compaction removes the earlier records of a key, or removes them sooner.
 	LossKind_LOSS_KIND_REPLACED_RECORDS LossKind = 6
@@ -153,6 +153,7 @@ type Change struct {
 	//	*Change_AlterUser
 	//	*Change_DeleteUser
 	//	*Change_DeleteLink
+	//	*Change_CreateGroup
 	Request       isChange_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -321,6 +322,15 @@ func (x *Change) GetDeleteLink() *DeleteLinkRequest {
 	return nil
 }
 
+func (x *Change) GetCreateGroup() *CreateGroupRequest {
+	if x != nil {
+		if x, ok := x.Request.(*Change_CreateGroup); ok {
+			return x.CreateGroup
+		}
+	}
+	return nil
+}
+
 type isChange_Request interface {
 	isChange_Request()
 }
@@ -395,6 +405,11 @@ type Change_DeleteLink struct {
 	DeleteLink *DeleteLinkRequest `protobuf:"bytes,14,opt,name=delete_link,json=deleteLink,proto3,oneof"`
 }
 
+type Change_CreateGroup struct {
+	// See GroupService.CreateGroup.
+	CreateGroup *CreateGroupRequest `protobuf:"bytes,15,opt,name=create_group,json=createGroup,proto3,oneof"`
+}
+
 func (*Change_AlterTopic) isChange_Request() {}
 
 func (*Change_DeleteTopic) isChange_Request() {}
@@ -422,6 +437,8 @@ func (*Change_AlterUser) isChange_Request() {}
 func (*Change_DeleteUser) isChange_Request() {}
 
 func (*Change_DeleteLink) isChange_Request() {}
+
+func (*Change_CreateGroup) isChange_Request() {}
 
 // One loss of a change.
 type Loss struct {
@@ -675,6 +692,7 @@ type ApplyChangeResponse struct {
 	//	*ApplyChangeResponse_AlterUser
 	//	*ApplyChangeResponse_DeleteUser
 	//	*ApplyChangeResponse_DeleteLink
+	//	*ApplyChangeResponse_CreateGroup
 	Response      isApplyChangeResponse_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -843,6 +861,15 @@ func (x *ApplyChangeResponse) GetDeleteLink() *DeleteLinkResponse {
 	return nil
 }
 
+func (x *ApplyChangeResponse) GetCreateGroup() *CreateGroupResponse {
+	if x != nil {
+		if x, ok := x.Response.(*ApplyChangeResponse_CreateGroup); ok {
+			return x.CreateGroup
+		}
+	}
+	return nil
+}
+
 type isApplyChangeResponse_Response interface {
 	isApplyChangeResponse_Response()
 }
@@ -917,6 +944,11 @@ type ApplyChangeResponse_DeleteLink struct {
 	DeleteLink *DeleteLinkResponse `protobuf:"bytes,14,opt,name=delete_link,json=deleteLink,proto3,oneof"`
 }
 
+type ApplyChangeResponse_CreateGroup struct {
+	// See GroupService.CreateGroup.
+	CreateGroup *CreateGroupResponse `protobuf:"bytes,15,opt,name=create_group,json=createGroup,proto3,oneof"`
+}
+
 func (*ApplyChangeResponse_AlterTopic) isApplyChangeResponse_Response() {}
 
 func (*ApplyChangeResponse_DeleteTopic) isApplyChangeResponse_Response() {}
@@ -944,6 +976,8 @@ func (*ApplyChangeResponse_AlterUser) isApplyChangeResponse_Response() {}
 func (*ApplyChangeResponse_DeleteUser) isApplyChangeResponse_Response() {}
 
 func (*ApplyChangeResponse_DeleteLink) isApplyChangeResponse_Response() {}
+
+func (*ApplyChangeResponse_CreateGroup) isApplyChangeResponse_Response() {}
 
 // Request of ListDefinitions.
 type ListDefinitionsRequest struct {
@@ -1279,7 +1313,7 @@ var File_quipu_v1_change_proto protoreflect.FileDescriptor
 
 const file_quipu_v1_change_proto_rawDesc = "" +
 	"\n" +
-	"\x15quipu/v1/change.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x17quipu/v1/exchange.proto\x1a\x14quipu/v1/group.proto\x1a\x13quipu/v1/link.proto\x1a\x14quipu/v1/topic.proto\x1a\x13quipu/v1/user.proto\"\xb5\a\n" +
+	"\x15quipu/v1/change.proto\x12\bquipu.v1\x1a\x15quipu/v1/access.proto\x1a\x17quipu/v1/exchange.proto\x1a\x14quipu/v1/group.proto\x1a\x13quipu/v1/link.proto\x1a\x14quipu/v1/topic.proto\x1a\x13quipu/v1/user.proto\"\xf8\a\n" +
 	"\x06Change\x12>\n" +
 	"\valter_topic\x18\x01 \x01(\v2\x1b.quipu.v1.AlterTopicRequestH\x00R\n" +
 	"alterTopic\x12A\n" +
@@ -1300,7 +1334,8 @@ const file_quipu_v1_change_proto_rawDesc = "" +
 	"\vdelete_user\x18\r \x01(\v2\x1b.quipu.v1.DeleteUserRequestH\x00R\n" +
 	"deleteUser\x12>\n" +
 	"\vdelete_link\x18\x0e \x01(\v2\x1b.quipu.v1.DeleteLinkRequestH\x00R\n" +
-	"deleteLinkB\t\n" +
+	"deleteLink\x12A\n" +
+	"\fcreate_group\x18\x0f \x01(\v2\x1c.quipu.v1.CreateGroupRequestH\x00R\vcreateGroupB\t\n" +
 	"\arequest\"\x9d\x01\n" +
 	"\x04Loss\x12&\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x12.quipu.v1.LossKindR\x04kind\x12\x16\n" +
@@ -1315,7 +1350,7 @@ const file_quipu_v1_change_proto_rawDesc = "" +
 	"\x06losses\x18\x01 \x03(\v2\x0e.quipu.v1.LossR\x06losses\"j\n" +
 	"\x12ApplyChangeRequest\x12(\n" +
 	"\x06change\x18\x01 \x01(\v2\x10.quipu.v1.ChangeR\x06change\x12*\n" +
-	"\baccepted\x18\x02 \x03(\v2\x0e.quipu.v1.LossR\baccepted\"\xd1\a\n" +
+	"\baccepted\x18\x02 \x03(\v2\x0e.quipu.v1.LossR\baccepted\"\x95\b\n" +
 	"\x13ApplyChangeResponse\x12?\n" +
 	"\valter_topic\x18\x01 \x01(\v2\x1c.quipu.v1.AlterTopicResponseH\x00R\n" +
 	"alterTopic\x12B\n" +
@@ -1336,7 +1371,8 @@ const file_quipu_v1_change_proto_rawDesc = "" +
 	"\vdelete_user\x18\r \x01(\v2\x1c.quipu.v1.DeleteUserResponseH\x00R\n" +
 	"deleteUser\x12?\n" +
 	"\vdelete_link\x18\x0e \x01(\v2\x1c.quipu.v1.DeleteLinkResponseH\x00R\n" +
-	"deleteLinkB\n" +
+	"deleteLink\x12B\n" +
+	"\fcreate_group\x18\x0f \x01(\v2\x1d.quipu.v1.CreateGroupResponseH\x00R\vcreateGroupB\n" +
 	"\n" +
 	"\bresponse\"7\n" +
 	"\x16ListDefinitionsRequest\x12\x1d\n" +
@@ -1434,23 +1470,25 @@ var file_quipu_v1_change_proto_goTypes = []any{
 	(*AlterUserRequest)(nil),         // 24: quipu.v1.AlterUserRequest
 	(*DeleteUserRequest)(nil),        // 25: quipu.v1.DeleteUserRequest
 	(*DeleteLinkRequest)(nil),        // 26: quipu.v1.DeleteLinkRequest
-	(*AlterTopicResponse)(nil),       // 27: quipu.v1.AlterTopicResponse
-	(*DeleteTopicResponse)(nil),      // 28: quipu.v1.DeleteTopicResponse
-	(*DeleteRecordsResponse)(nil),    // 29: quipu.v1.DeleteRecordsResponse
-	(*DeleteAllRecordsResponse)(nil), // 30: quipu.v1.DeleteAllRecordsResponse
-	(*AlterGroupResponse)(nil),       // 31: quipu.v1.AlterGroupResponse
-	(*SubscribeResponse)(nil),        // 32: quipu.v1.SubscribeResponse
-	(*UnsubscribeResponse)(nil),      // 33: quipu.v1.UnsubscribeResponse
-	(*ResetOffsetsResponse)(nil),     // 34: quipu.v1.ResetOffsetsResponse
-	(*DeleteGroupResponse)(nil),      // 35: quipu.v1.DeleteGroupResponse
-	(*UnbindResponse)(nil),           // 36: quipu.v1.UnbindResponse
-	(*DeleteExchangeResponse)(nil),   // 37: quipu.v1.DeleteExchangeResponse
-	(*AlterUserResponse)(nil),        // 38: quipu.v1.AlterUserResponse
-	(*DeleteUserResponse)(nil),       // 39: quipu.v1.DeleteUserResponse
-	(*DeleteLinkResponse)(nil),       // 40: quipu.v1.DeleteLinkResponse
-	(*Group)(nil),                    // 41: quipu.v1.Group
-	(*Declaration)(nil),              // 42: quipu.v1.Declaration
-	(*OwnTopic)(nil),                 // 43: quipu.v1.OwnTopic
+	(*CreateGroupRequest)(nil),       // 27: quipu.v1.CreateGroupRequest
+	(*AlterTopicResponse)(nil),       // 28: quipu.v1.AlterTopicResponse
+	(*DeleteTopicResponse)(nil),      // 29: quipu.v1.DeleteTopicResponse
+	(*DeleteRecordsResponse)(nil),    // 30: quipu.v1.DeleteRecordsResponse
+	(*DeleteAllRecordsResponse)(nil), // 31: quipu.v1.DeleteAllRecordsResponse
+	(*AlterGroupResponse)(nil),       // 32: quipu.v1.AlterGroupResponse
+	(*SubscribeResponse)(nil),        // 33: quipu.v1.SubscribeResponse
+	(*UnsubscribeResponse)(nil),      // 34: quipu.v1.UnsubscribeResponse
+	(*ResetOffsetsResponse)(nil),     // 35: quipu.v1.ResetOffsetsResponse
+	(*DeleteGroupResponse)(nil),      // 36: quipu.v1.DeleteGroupResponse
+	(*UnbindResponse)(nil),           // 37: quipu.v1.UnbindResponse
+	(*DeleteExchangeResponse)(nil),   // 38: quipu.v1.DeleteExchangeResponse
+	(*AlterUserResponse)(nil),        // 39: quipu.v1.AlterUserResponse
+	(*DeleteUserResponse)(nil),       // 40: quipu.v1.DeleteUserResponse
+	(*DeleteLinkResponse)(nil),       // 41: quipu.v1.DeleteLinkResponse
+	(*CreateGroupResponse)(nil),      // 42: quipu.v1.CreateGroupResponse
+	(*Group)(nil),                    // 43: quipu.v1.Group
+	(*Declaration)(nil),              // 44: quipu.v1.Declaration
+	(*OwnTopic)(nil),                 // 45: quipu.v1.OwnTopic
 }
 var file_quipu_v1_change_proto_depIdxs = []int32{
 	13, // 0: quipu.v1.Change.alter_topic:type_name -> quipu.v1.AlterTopicRequest
@@ -1467,44 +1505,46 @@ var file_quipu_v1_change_proto_depIdxs = []int32{
 	24, // 11: quipu.v1.Change.alter_user:type_name -> quipu.v1.AlterUserRequest
 	25, // 12: quipu.v1.Change.delete_user:type_name -> quipu.v1.DeleteUserRequest
 	26, // 13: quipu.v1.Change.delete_link:type_name -> quipu.v1.DeleteLinkRequest
-	0,  // 14: quipu.v1.Loss.kind:type_name -> quipu.v1.LossKind
-	1,  // 15: quipu.v1.PlanChangeRequest.change:type_name -> quipu.v1.Change
-	2,  // 16: quipu.v1.PlanChangeResponse.losses:type_name -> quipu.v1.Loss
-	1,  // 17: quipu.v1.ApplyChangeRequest.change:type_name -> quipu.v1.Change
-	2,  // 18: quipu.v1.ApplyChangeRequest.accepted:type_name -> quipu.v1.Loss
-	27, // 19: quipu.v1.ApplyChangeResponse.alter_topic:type_name -> quipu.v1.AlterTopicResponse
-	28, // 20: quipu.v1.ApplyChangeResponse.delete_topic:type_name -> quipu.v1.DeleteTopicResponse
-	29, // 21: quipu.v1.ApplyChangeResponse.delete_records:type_name -> quipu.v1.DeleteRecordsResponse
-	30, // 22: quipu.v1.ApplyChangeResponse.delete_all_records:type_name -> quipu.v1.DeleteAllRecordsResponse
-	31, // 23: quipu.v1.ApplyChangeResponse.alter_group:type_name -> quipu.v1.AlterGroupResponse
-	32, // 24: quipu.v1.ApplyChangeResponse.subscribe:type_name -> quipu.v1.SubscribeResponse
-	33, // 25: quipu.v1.ApplyChangeResponse.unsubscribe:type_name -> quipu.v1.UnsubscribeResponse
-	34, // 26: quipu.v1.ApplyChangeResponse.reset_offsets:type_name -> quipu.v1.ResetOffsetsResponse
-	35, // 27: quipu.v1.ApplyChangeResponse.delete_group:type_name -> quipu.v1.DeleteGroupResponse
-	36, // 28: quipu.v1.ApplyChangeResponse.unbind:type_name -> quipu.v1.UnbindResponse
-	37, // 29: quipu.v1.ApplyChangeResponse.delete_exchange:type_name -> quipu.v1.DeleteExchangeResponse
-	38, // 30: quipu.v1.ApplyChangeResponse.alter_user:type_name -> quipu.v1.AlterUserResponse
-	39, // 31: quipu.v1.ApplyChangeResponse.delete_user:type_name -> quipu.v1.DeleteUserResponse
-	40, // 32: quipu.v1.ApplyChangeResponse.delete_link:type_name -> quipu.v1.DeleteLinkResponse
-	12, // 33: quipu.v1.TopicDefinition.config:type_name -> quipu.v1.TopicDefinition.ConfigEntry
-	8,  // 34: quipu.v1.ListDefinitionsResponse.topics:type_name -> quipu.v1.TopicDefinition
-	41, // 35: quipu.v1.ListDefinitionsResponse.groups:type_name -> quipu.v1.Group
-	42, // 36: quipu.v1.CreateAmqpQueueRequest.declaration:type_name -> quipu.v1.Declaration
-	43, // 37: quipu.v1.CreateAmqpQueueRequest.own_topic:type_name -> quipu.v1.OwnTopic
-	41, // 38: quipu.v1.CreateAmqpQueueResponse.group:type_name -> quipu.v1.Group
-	3,  // 39: quipu.v1.ChangeService.PlanChange:input_type -> quipu.v1.PlanChangeRequest
-	5,  // 40: quipu.v1.ChangeService.ApplyChange:input_type -> quipu.v1.ApplyChangeRequest
-	7,  // 41: quipu.v1.ChangeService.ListDefinitions:input_type -> quipu.v1.ListDefinitionsRequest
-	10, // 42: quipu.v1.ChangeService.CreateAmqpQueue:input_type -> quipu.v1.CreateAmqpQueueRequest
-	4,  // 43: quipu.v1.ChangeService.PlanChange:output_type -> quipu.v1.PlanChangeResponse
-	6,  // 44: quipu.v1.ChangeService.ApplyChange:output_type -> quipu.v1.ApplyChangeResponse
-	9,  // 45: quipu.v1.ChangeService.ListDefinitions:output_type -> quipu.v1.ListDefinitionsResponse
-	11, // 46: quipu.v1.ChangeService.CreateAmqpQueue:output_type -> quipu.v1.CreateAmqpQueueResponse
-	43, // [43:47] is the sub-list for method output_type
-	39, // [39:43] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	27, // 14: quipu.v1.Change.create_group:type_name -> quipu.v1.CreateGroupRequest
+	0,  // 15: quipu.v1.Loss.kind:type_name -> quipu.v1.LossKind
+	1,  // 16: quipu.v1.PlanChangeRequest.change:type_name -> quipu.v1.Change
+	2,  // 17: quipu.v1.PlanChangeResponse.losses:type_name -> quipu.v1.Loss
+	1,  // 18: quipu.v1.ApplyChangeRequest.change:type_name -> quipu.v1.Change
+	2,  // 19: quipu.v1.ApplyChangeRequest.accepted:type_name -> quipu.v1.Loss
+	28, // 20: quipu.v1.ApplyChangeResponse.alter_topic:type_name -> quipu.v1.AlterTopicResponse
+	29, // 21: quipu.v1.ApplyChangeResponse.delete_topic:type_name -> quipu.v1.DeleteTopicResponse
+	30, // 22: quipu.v1.ApplyChangeResponse.delete_records:type_name -> quipu.v1.DeleteRecordsResponse
+	31, // 23: quipu.v1.ApplyChangeResponse.delete_all_records:type_name -> quipu.v1.DeleteAllRecordsResponse
+	32, // 24: quipu.v1.ApplyChangeResponse.alter_group:type_name -> quipu.v1.AlterGroupResponse
+	33, // 25: quipu.v1.ApplyChangeResponse.subscribe:type_name -> quipu.v1.SubscribeResponse
+	34, // 26: quipu.v1.ApplyChangeResponse.unsubscribe:type_name -> quipu.v1.UnsubscribeResponse
+	35, // 27: quipu.v1.ApplyChangeResponse.reset_offsets:type_name -> quipu.v1.ResetOffsetsResponse
+	36, // 28: quipu.v1.ApplyChangeResponse.delete_group:type_name -> quipu.v1.DeleteGroupResponse
+	37, // 29: quipu.v1.ApplyChangeResponse.unbind:type_name -> quipu.v1.UnbindResponse
+	38, // 30: quipu.v1.ApplyChangeResponse.delete_exchange:type_name -> quipu.v1.DeleteExchangeResponse
+	39, // 31: quipu.v1.ApplyChangeResponse.alter_user:type_name -> quipu.v1.AlterUserResponse
+	40, // 32: quipu.v1.ApplyChangeResponse.delete_user:type_name -> quipu.v1.DeleteUserResponse
+	41, // 33: quipu.v1.ApplyChangeResponse.delete_link:type_name -> quipu.v1.DeleteLinkResponse
+	42, // 34: quipu.v1.ApplyChangeResponse.create_group:type_name -> quipu.v1.CreateGroupResponse
+	12, // 35: quipu.v1.TopicDefinition.config:type_name -> quipu.v1.TopicDefinition.ConfigEntry
+	8,  // 36: quipu.v1.ListDefinitionsResponse.topics:type_name -> quipu.v1.TopicDefinition
+	43, // 37: quipu.v1.ListDefinitionsResponse.groups:type_name -> quipu.v1.Group
+	44, // 38: quipu.v1.CreateAmqpQueueRequest.declaration:type_name -> quipu.v1.Declaration
+	45, // 39: quipu.v1.CreateAmqpQueueRequest.own_topic:type_name -> quipu.v1.OwnTopic
+	43, // 40: quipu.v1.CreateAmqpQueueResponse.group:type_name -> quipu.v1.Group
+	3,  // 41: quipu.v1.ChangeService.PlanChange:input_type -> quipu.v1.PlanChangeRequest
+	5,  // 42: quipu.v1.ChangeService.ApplyChange:input_type -> quipu.v1.ApplyChangeRequest
+	7,  // 43: quipu.v1.ChangeService.ListDefinitions:input_type -> quipu.v1.ListDefinitionsRequest
+	10, // 44: quipu.v1.ChangeService.CreateAmqpQueue:input_type -> quipu.v1.CreateAmqpQueueRequest
+	4,  // 45: quipu.v1.ChangeService.PlanChange:output_type -> quipu.v1.PlanChangeResponse
+	6,  // 46: quipu.v1.ChangeService.ApplyChange:output_type -> quipu.v1.ApplyChangeResponse
+	9,  // 47: quipu.v1.ChangeService.ListDefinitions:output_type -> quipu.v1.ListDefinitionsResponse
+	11, // 48: quipu.v1.ChangeService.CreateAmqpQueue:output_type -> quipu.v1.CreateAmqpQueueResponse
+	45, // [45:49] is the sub-list for method output_type
+	41, // [41:45] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_change_proto_init() }
@@ -1533,6 +1573,7 @@ func file_quipu_v1_change_proto_init() {
 		(*Change_AlterUser)(nil),
 		(*Change_DeleteUser)(nil),
 		(*Change_DeleteLink)(nil),
+		(*Change_CreateGroup)(nil),
 	}
 	file_quipu_v1_change_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quipu_v1_change_proto_msgTypes[5].OneofWrappers = []any{
@@ -1550,6 +1591,7 @@ func file_quipu_v1_change_proto_init() {
 		(*ApplyChangeResponse_AlterUser)(nil),
 		(*ApplyChangeResponse_DeleteUser)(nil),
 		(*ApplyChangeResponse_DeleteLink)(nil),
+		(*ApplyChangeResponse_CreateGroup)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

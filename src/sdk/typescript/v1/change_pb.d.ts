@@ -7,7 +7,7 @@
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import type { Message } from "@bufbuild/protobuf";
 import type { AlterTopicRequest, AlterTopicResponse, DeleteAllRecordsRequest, DeleteAllRecordsResponse, DeleteRecordsRequest, DeleteRecordsResponse, DeleteTopicRequest, DeleteTopicResponse } from "./topic_pb.js";
-import type { AlterGroupRequest, AlterGroupResponse, Declaration, DeleteGroupRequest, DeleteGroupResponse, Group, OwnTopic, ResetOffsetsRequest, ResetOffsetsResponse, SubscribeRequest, SubscribeResponse, UnsubscribeRequest, UnsubscribeResponse } from "./group_pb.js";
+import type { AlterGroupRequest, AlterGroupResponse, CreateGroupRequest, CreateGroupResponse, Declaration, DeleteGroupRequest, DeleteGroupResponse, Group, OwnTopic, ResetOffsetsRequest, ResetOffsetsResponse, SubscribeRequest, SubscribeResponse, UnsubscribeRequest, UnsubscribeResponse } from "./group_pb.js";
 import type { DeleteExchangeRequest, DeleteExchangeResponse, UnbindRequest, UnbindResponse } from "./exchange_pb.js";
 import type { AlterUserRequest, AlterUserResponse, DeleteUserRequest, DeleteUserResponse } from "./user_pb.js";
 import type { DeleteLinkRequest, DeleteLinkResponse } from "./link_pb.js";
@@ -140,6 +140,14 @@ export declare type Change = Message<"quipu.v1.Change"> & {
      */
     value: DeleteLinkRequest;
     case: "deleteLink";
+  } | {
+    /**
+     * See GroupService.CreateGroup.
+     *
+     * @generated from field: quipu.v1.CreateGroupRequest create_group = 15;
+     */
+    value: CreateGroupRequest;
+    case: "createGroup";
   } | { case: undefined; value?: undefined };
 };
 
@@ -389,6 +397,14 @@ export declare type ApplyChangeResponse = Message<"quipu.v1.ApplyChangeResponse"
      */
     value: DeleteLinkResponse;
     case: "deleteLink";
+  } | {
+    /**
+     * See GroupService.CreateGroup.
+     *
+     * @generated from field: quipu.v1.CreateGroupResponse create_group = 15;
+     */
+    value: CreateGroupResponse;
+    case: "createGroup";
   } | { case: undefined; value?: undefined };
 };
 
@@ -618,7 +634,7 @@ export enum LossKind {
   CONSUMED_RECORDS = 4,
 
   /**
-   * A topic no longer keeps records until its groups have read them.
+   * A topic that keeps records until they are consumed deletes some that nobody has read.
    *
    * @generated from enum value: LOSS_KIND_UNREAD_RECORDS = 5;
    */

@@ -119,6 +119,7 @@ async fn a_mistake_names_its_line_and_changes_nothing() {
     cluster.run(&["topic", "create", "old", "--partitions", "2"]);
     cluster.run(&["exchange", "create", "x"]);
     cluster.run(&["queue", "create", "jobs"]);
+    cluster.run(&["queue", "create", "both", "--topic", "old", "--from", "earliest"]);
     let before = dump(&cluster);
     for (rest, code, part) in [
         ("  new:", 2, ":3: \"new\" is already on line 2"),
@@ -134,6 +135,13 @@ async fn a_mistake_names_its_line_and_changes_nothing() {
         ("queues:\n  q: {dead-letter-exchange: x}", 2, "the exchange x has no binding"),
         ("queues:\n  q: {webhook: \"https://example.org\"}", 2, "a webhook is secret"),
         ("exchanges:\n  y:\n    bindings:\n      - queue: jobs\n        key: #", 2, ":7: "),
+        ("exchanges:\n  y: {alternate: typo}", 2, ":4: exchange y: the exchange typo is not in"),
+        ("queues:\n  q: {from: latest}", 2, ":4: queue q: from: it needs `topics`"),
+        ("groups:\n  g: {topics: [new], from: 5}", 2, "the new topic new will be empty"),
+        ("groups:\n  g: {topics: [new], from: \"group:x\"}", 2, "the cluster has no group x"),
+        ("groups:\n  g: {topics: [new], from: 2999-01-01T00:00:00Z}", 2, "in the future"),
+        ("groups:\n  g: {topics: [old], from: 5}", 3, ":4: group g: "),
+        ("queues:\n  both: {topics: [new, old]}", 5, "keep old, and put new topics last"),
         ("users:\n  alice:", 2, "users need a cluster with TLS"),
         ("  t: {replicas: 9}", 1, ":3: topic t: "),
         ("  old: {config: {durability: memory}}", 1, ":3: topic old: "),
@@ -144,6 +152,7 @@ async fn a_mistake_names_its_line_and_changes_nothing() {
     ] {
         expect_error(&apply(&cluster, format!("topics:\n  new:\n{rest}\n"), "--yes"), code, part);
     }
+    expect_error(&run(&cluster, "exchange create y --alternate typo"), 1, "create it first");
     expect_error(&apply(&cluster, "# nothing\n", "--prune --yes"), 2, "the file is empty");
     expect_error(&apply(&cluster, b"topics:\n  caf\xe9:\n", "--yes"), 2, "save the text as UTF-8");
     assert_eq!(dump(&cluster), before);
@@ -172,6 +181,53 @@ async fn a_removed_line_restores_the_default_and_only_prune_deletes() {
         !left.contains("mails") && left.contains("billing") && left.contains("events"),
         "{left}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_reader_of_a_topic_announces_the_records_that_it_releases() {
+    let cluster = Cluster::start(1).await;
+    out(&run(&cluster, "topic create kept --keep until-consumed"));
+    out(&run(&cluster, "topic create other"));
+    out(&run(&cluster, "group create old --topic other --from earliest"));
+    fill(&cluster, "kept", 3).await;
+    fill(&cluster, "other", 3).await;
+    let skipped = "It will delete 3 records before the start of";
+    let filtered = "It has 3 records, and will delete any that";
+    for (file, loss) in [
+        ("groups:\n  g: {topics: [kept], from: latest}", Some(skipped)),
+        ("groups:\n  g: {topics: [\"k*\"], from: latest}", Some(skipped)),
+        ("groups:\n  g: {topics: [kept], filter: key = 'b'}", Some(filtered)),
+        ("groups:\n  g: {topics: [kept, other], filters: {kept: key = 'b'}}", Some(filtered)),
+        ("groups:\n  old: {topics: [kept, other], from: latest}", Some(skipped)),
+        ("topics:\n  t:\nqueues:\n  q: {topics: [t, kept], ttl: 1ms}", Some(filtered)),
+        ("queues:\n  q: {own-topic: {}, topics: [kept], from: latest}", Some(skipped)),
+        ("groups:\n  g: {topics: [kept]}", None),
+        ("groups:\n  g: {topics: [other], from: latest}", None),
+    ] {
+        let output = apply(&cluster, file, "--dry-run");
+        assert_eq!(output.status.code(), Some(6), "{file}: {output:?}");
+        let expected = loss.unwrap_or("0 with losses");
+        assert!(text(&output.stdout).contains(expected), "{file}: {output:?}");
+    }
+    for line in ["group create g", "queue create q", "group subscribe old"] {
+        expect_error(&run(&cluster, &format!("{line} --topic kept --from latest")), 1, skipped);
+    }
+    expect_error(&run(&cluster, "group create g --topic kept --from latest --dry-run"), 0, skipped);
+    assert_eq!(cluster.client().list_groups("").await.unwrap().len(), 1);
+
+    out(&apply(&cluster, "groups:\n  g: {topics: [kept], filter: key = 'a'}", "--yes"));
+    // A further reader releases nothing.
+    out(&run(&cluster, "queue create q --topic kept --from latest"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_shows_only_what_has_an_effect() {
+    let cluster = Cluster::start(1).await;
+    out(&apply(&cluster, "queues:\n  q: {own-topic: {partitions: 1}}", "--yes"));
+    let file =
+        "queues:\n  q: {max-length: 5}\nexchanges:\n  x: {bindings: {queue: q, headers: {a: b}}}";
+    let plan = out(&apply(&cluster, file, "--yes")).to_owned();
+    assert!(!plan.contains("partitions") && plan.contains("ignores the headers"), "{plan}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -51,7 +51,7 @@ LOSS_KIND_ROUTES: LossKind
 LOSS_KIND_ACCESS: LossKind
 
 class Change(_message.Message):
-    __slots__ = ("alter_topic", "delete_topic", "delete_records", "delete_all_records", "alter_group", "subscribe", "unsubscribe", "reset_offsets", "delete_group", "unbind", "delete_exchange", "alter_user", "delete_user", "delete_link")
+    __slots__ = ("alter_topic", "delete_topic", "delete_records", "delete_all_records", "alter_group", "subscribe", "unsubscribe", "reset_offsets", "delete_group", "unbind", "delete_exchange", "alter_user", "delete_user", "delete_link", "create_group")
     ALTER_TOPIC_FIELD_NUMBER: _ClassVar[int]
     DELETE_TOPIC_FIELD_NUMBER: _ClassVar[int]
     DELETE_RECORDS_FIELD_NUMBER: _ClassVar[int]
@@ -66,6 +66,7 @@ class Change(_message.Message):
     ALTER_USER_FIELD_NUMBER: _ClassVar[int]
     DELETE_USER_FIELD_NUMBER: _ClassVar[int]
     DELETE_LINK_FIELD_NUMBER: _ClassVar[int]
+    CREATE_GROUP_FIELD_NUMBER: _ClassVar[int]
     alter_topic: _topic_pb2.AlterTopicRequest
     delete_topic: _topic_pb2.DeleteTopicRequest
     delete_records: _topic_pb2.DeleteRecordsRequest
@@ -80,7 +81,8 @@ class Change(_message.Message):
     alter_user: _user_pb2.AlterUserRequest
     delete_user: _user_pb2.DeleteUserRequest
     delete_link: _link_pb2.DeleteLinkRequest
-    def __init__(self, alter_topic: _Optional[_Union[_topic_pb2.AlterTopicRequest, _Mapping]] = ..., delete_topic: _Optional[_Union[_topic_pb2.DeleteTopicRequest, _Mapping]] = ..., delete_records: _Optional[_Union[_topic_pb2.DeleteRecordsRequest, _Mapping]] = ..., delete_all_records: _Optional[_Union[_topic_pb2.DeleteAllRecordsRequest, _Mapping]] = ..., alter_group: _Optional[_Union[_group_pb2.AlterGroupRequest, _Mapping]] = ..., subscribe: _Optional[_Union[_group_pb2.SubscribeRequest, _Mapping]] = ..., unsubscribe: _Optional[_Union[_group_pb2.UnsubscribeRequest, _Mapping]] = ..., reset_offsets: _Optional[_Union[_group_pb2.ResetOffsetsRequest, _Mapping]] = ..., delete_group: _Optional[_Union[_group_pb2.DeleteGroupRequest, _Mapping]] = ..., unbind: _Optional[_Union[_exchange_pb2.UnbindRequest, _Mapping]] = ..., delete_exchange: _Optional[_Union[_exchange_pb2.DeleteExchangeRequest, _Mapping]] = ..., alter_user: _Optional[_Union[_user_pb2.AlterUserRequest, _Mapping]] = ..., delete_user: _Optional[_Union[_user_pb2.DeleteUserRequest, _Mapping]] = ..., delete_link: _Optional[_Union[_link_pb2.DeleteLinkRequest, _Mapping]] = ...) -> None: ...
+    create_group: _group_pb2.CreateGroupRequest
+    def __init__(self, alter_topic: _Optional[_Union[_topic_pb2.AlterTopicRequest, _Mapping]] = ..., delete_topic: _Optional[_Union[_topic_pb2.DeleteTopicRequest, _Mapping]] = ..., delete_records: _Optional[_Union[_topic_pb2.DeleteRecordsRequest, _Mapping]] = ..., delete_all_records: _Optional[_Union[_topic_pb2.DeleteAllRecordsRequest, _Mapping]] = ..., alter_group: _Optional[_Union[_group_pb2.AlterGroupRequest, _Mapping]] = ..., subscribe: _Optional[_Union[_group_pb2.SubscribeRequest, _Mapping]] = ..., unsubscribe: _Optional[_Union[_group_pb2.UnsubscribeRequest, _Mapping]] = ..., reset_offsets: _Optional[_Union[_group_pb2.ResetOffsetsRequest, _Mapping]] = ..., delete_group: _Optional[_Union[_group_pb2.DeleteGroupRequest, _Mapping]] = ..., unbind: _Optional[_Union[_exchange_pb2.UnbindRequest, _Mapping]] = ..., delete_exchange: _Optional[_Union[_exchange_pb2.DeleteExchangeRequest, _Mapping]] = ..., alter_user: _Optional[_Union[_user_pb2.AlterUserRequest, _Mapping]] = ..., delete_user: _Optional[_Union[_user_pb2.DeleteUserRequest, _Mapping]] = ..., delete_link: _Optional[_Union[_link_pb2.DeleteLinkRequest, _Mapping]] = ..., create_group: _Optional[_Union[_group_pb2.CreateGroupRequest, _Mapping]] = ...) -> None: ...
 
 class Loss(_message.Message):
     __slots__ = ("kind", "object", "id", "count", "description")
@@ -117,7 +119,7 @@ class ApplyChangeRequest(_message.Message):
     def __init__(self, change: _Optional[_Union[Change, _Mapping]] = ..., accepted: _Optional[_Iterable[_Union[Loss, _Mapping]]] = ...) -> None: ...
 
 class ApplyChangeResponse(_message.Message):
-    __slots__ = ("alter_topic", "delete_topic", "delete_records", "delete_all_records", "alter_group", "subscribe", "unsubscribe", "reset_offsets", "delete_group", "unbind", "delete_exchange", "alter_user", "delete_user", "delete_link")
+    __slots__ = ("alter_topic", "delete_topic", "delete_records", "delete_all_records", "alter_group", "subscribe", "unsubscribe", "reset_offsets", "delete_group", "unbind", "delete_exchange", "alter_user", "delete_user", "delete_link", "create_group")
     ALTER_TOPIC_FIELD_NUMBER: _ClassVar[int]
     DELETE_TOPIC_FIELD_NUMBER: _ClassVar[int]
     DELETE_RECORDS_FIELD_NUMBER: _ClassVar[int]
@@ -132,6 +134,7 @@ class ApplyChangeResponse(_message.Message):
     ALTER_USER_FIELD_NUMBER: _ClassVar[int]
     DELETE_USER_FIELD_NUMBER: _ClassVar[int]
     DELETE_LINK_FIELD_NUMBER: _ClassVar[int]
+    CREATE_GROUP_FIELD_NUMBER: _ClassVar[int]
     alter_topic: _topic_pb2.AlterTopicResponse
     delete_topic: _topic_pb2.DeleteTopicResponse
     delete_records: _topic_pb2.DeleteRecordsResponse
@@ -146,7 +149,8 @@ class ApplyChangeResponse(_message.Message):
     alter_user: _user_pb2.AlterUserResponse
     delete_user: _user_pb2.DeleteUserResponse
     delete_link: _link_pb2.DeleteLinkResponse
-    def __init__(self, alter_topic: _Optional[_Union[_topic_pb2.AlterTopicResponse, _Mapping]] = ..., delete_topic: _Optional[_Union[_topic_pb2.DeleteTopicResponse, _Mapping]] = ..., delete_records: _Optional[_Union[_topic_pb2.DeleteRecordsResponse, _Mapping]] = ..., delete_all_records: _Optional[_Union[_topic_pb2.DeleteAllRecordsResponse, _Mapping]] = ..., alter_group: _Optional[_Union[_group_pb2.AlterGroupResponse, _Mapping]] = ..., subscribe: _Optional[_Union[_group_pb2.SubscribeResponse, _Mapping]] = ..., unsubscribe: _Optional[_Union[_group_pb2.UnsubscribeResponse, _Mapping]] = ..., reset_offsets: _Optional[_Union[_group_pb2.ResetOffsetsResponse, _Mapping]] = ..., delete_group: _Optional[_Union[_group_pb2.DeleteGroupResponse, _Mapping]] = ..., unbind: _Optional[_Union[_exchange_pb2.UnbindResponse, _Mapping]] = ..., delete_exchange: _Optional[_Union[_exchange_pb2.DeleteExchangeResponse, _Mapping]] = ..., alter_user: _Optional[_Union[_user_pb2.AlterUserResponse, _Mapping]] = ..., delete_user: _Optional[_Union[_user_pb2.DeleteUserResponse, _Mapping]] = ..., delete_link: _Optional[_Union[_link_pb2.DeleteLinkResponse, _Mapping]] = ...) -> None: ...
+    create_group: _group_pb2.CreateGroupResponse
+    def __init__(self, alter_topic: _Optional[_Union[_topic_pb2.AlterTopicResponse, _Mapping]] = ..., delete_topic: _Optional[_Union[_topic_pb2.DeleteTopicResponse, _Mapping]] = ..., delete_records: _Optional[_Union[_topic_pb2.DeleteRecordsResponse, _Mapping]] = ..., delete_all_records: _Optional[_Union[_topic_pb2.DeleteAllRecordsResponse, _Mapping]] = ..., alter_group: _Optional[_Union[_group_pb2.AlterGroupResponse, _Mapping]] = ..., subscribe: _Optional[_Union[_group_pb2.SubscribeResponse, _Mapping]] = ..., unsubscribe: _Optional[_Union[_group_pb2.UnsubscribeResponse, _Mapping]] = ..., reset_offsets: _Optional[_Union[_group_pb2.ResetOffsetsResponse, _Mapping]] = ..., delete_group: _Optional[_Union[_group_pb2.DeleteGroupResponse, _Mapping]] = ..., unbind: _Optional[_Union[_exchange_pb2.UnbindResponse, _Mapping]] = ..., delete_exchange: _Optional[_Union[_exchange_pb2.DeleteExchangeResponse, _Mapping]] = ..., alter_user: _Optional[_Union[_user_pb2.AlterUserResponse, _Mapping]] = ..., delete_user: _Optional[_Union[_user_pb2.DeleteUserResponse, _Mapping]] = ..., delete_link: _Optional[_Union[_link_pb2.DeleteLinkResponse, _Mapping]] = ..., create_group: _Optional[_Union[_group_pb2.CreateGroupResponse, _Mapping]] = ...) -> None: ...
 
 class ListDefinitionsRequest(_message.Message):
     __slots__ = ("page_token",)
