@@ -26,6 +26,13 @@ impl Planner<'_> {
         let bindings = (exchanges.bindings_of(name).count() + incoming.count()) as u64;
         let text = format!("{name} will be deleted, with {}.", count(bindings, "binding"));
         let mut losses = vec![loss(LossKind::Routes, (name, ""), Some(bindings), text)];
+        let users = exchanges.named_from("").filter(|it| it.alternate == *name && it.name != *name);
+        if let users @ 1.. = users.count() as u64 {
+            losses[0].description += &format!(
+                " It is the alternate of {}, whose unmatched records will be discarded.",
+                count(users, "exchange")
+            );
+        }
         losses.extend(self.dead_letters_to(&state, name, |route| route.exchange == *name));
         Ok(losses)
     }

@@ -49,7 +49,7 @@ pub(super) fn mistakes(
     }
     for (name, exchange) in &wanted.exchanges {
         let alternate = &exchange.settings.alternate;
-        let is_new = !present.definitions.exchanges.contains_key(name);
+        let is_new = !wanted.is_imported && !present.definitions.exchanges.contains_key(name);
         if is_new
             && !alternate.is_empty()
             && let Err(text) = check_exchange(alternate, after)
@@ -188,7 +188,7 @@ fn check_binding(binding: &Binding, after: &Definitions) -> Result<(), String> {
     }
 }
 
-fn check_exchange(name: &str, after: &Definitions) -> Result<(), String> {
+pub(super) fn check_exchange(name: &str, after: &Definitions) -> Result<(), String> {
     let exists = after.exchanges.contains_key(name) || Exchange::predeclared(name).is_some();
     if exists { Ok(()) } else { Err(missing(Kind::Exchange, name)) }
 }

@@ -49,6 +49,8 @@ pub(super) struct Definitions {
     pub(super) groups: BTreeMap<String, Group>,
     pub(super) exchanges: BTreeMap<String, Exchange>,
     pub(super) users: BTreeMap<String, User>,
+    /// True if applications declare these objects, so that the user cannot correct them.
+    pub(super) is_imported: bool,
 }
 
 #[derive(Debug, Clone, Default)]

@@ -13,7 +13,7 @@ use quipu_api::group::arguments::{HONORED, QUEUE_TYPE};
 use quipu_api::names::{RESERVED_PREFIX, stored_name};
 use quipu_protocol::proto::v1::{self as api, Declaration};
 
-use super::check::dead_end;
+use super::check::{check_exchange, dead_end};
 use super::document::{Fields, Mistake, Node, Value};
 use super::model::{Binding, Definitions, Exchange, Group, Kind};
 use super::policy::Policy;
@@ -75,6 +75,7 @@ pub(super) fn translate(text: &str, root: &Node) -> Result<(Definitions, Vec<Str
         list.collect::<Result<Vec<_>, _>>().map_err(|mistake| mistake.within(key))
     };
     let mut done = Translation::default();
+    done.all.is_imported = true;
     done.all.kinds.extend([Kind::Queue, Kind::Exchange]);
     let mut policies = Vec::new();
     for entry in entries("policies")? {
@@ -96,6 +97,13 @@ pub(super) fn translate(text: &str, root: &Node) -> Result<(Definitions, Vec<Str
         done.binding(entry).map_err(|it| it.within("binding"))?;
     }
     done.drop_dead_ends();
+    for (name, Exchange { settings, .. }) in &done.all.exchanges {
+        if !settings.alternate.is_empty()
+            && let Err(reason) = check_exchange(&settings.alternate, &done.all)
+        {
+            done.notes.push(format!("alternate exchange of {name}: {reason}"));
+        }
+    }
     for entry in entries("vhosts")? {
         done.virtual_host(entry.fields)?;
     }

@@ -93,6 +93,7 @@ async fn the_question_and_the_dry_run_state_the_loss() {
         "queue create failed",
         "exchange create dead --type fanout",
         "exchange bind dead --queue failed",
+        "exchange create events --alternate dead",
         "queue create jobs --dead-letter-exchange dead",
     ] {
         out(&run(&cluster, line));
@@ -117,6 +118,7 @@ async fn the_question_and_the_dry_run_state_the_loss() {
         ("queue delete jobs --force", "Its topic jobs will be deleted, with 2 records"),
         ("queue delete failed", "send their dead letters to failed: jobs"),
         ("exchange unbind dead --queue failed", "send their dead letters to dead: jobs"),
+        ("exchange delete dead --force", "It is the alternate of 1 exchange"),
         ("exchange delete dead --force", "send their dead letters to dead: jobs"),
     ] {
         let refused = run(&cluster, line);

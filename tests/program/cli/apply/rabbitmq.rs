@@ -32,6 +32,7 @@ exchanges:
       - {queue: shop.dead}
   shop.events:
     type: headers
+    alternate: shop.ring
     delayed: true
     virtual-host: shop
     bindings:
@@ -69,7 +70,7 @@ fn export() -> Value {
         ],
         "exchanges": [
             {"name": "events", "vhost": "shop", "type": "x-delayed-message", "durable": true,
-                "arguments": {"x-delayed-type": "headers"}},
+                "arguments": {"x-delayed-type": "headers", "alternate-exchange": "ring"}},
             {"name": "ring", "vhost": "shop", "type": "x-consistent-hash"},
         ],
         "bindings": [
@@ -96,6 +97,7 @@ async fn an_export_is_translated_and_the_rest_is_listed() {
         "queue log in shop",
         "exchange ring in shop",
         "binding from shop.ring to shop.orders",
+        "alternate exchange of shop.events",
         "user shop",
         "parameter relay in shop",
     ] {
