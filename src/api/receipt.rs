@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 /// A delivery of a record.
 ///
-/// It names the topic and not its id, so that it stays valid if the topic moves to another cluster.
+/// It names the topic and not its id, so that it stays valid when a standby takes over.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
     pub group: Id,

@@ -135,7 +135,7 @@ impl Retention {
             return Ok(());
         }
         if !topic.accepts_records() {
-            // The topic is sealed, has moved, or is a mirror. A mirror deletes the records that its
+            // The topic is sealed, set aside, or a mirror. A mirror deletes the records that its
             // origin deletes.
             return Ok(());
         }

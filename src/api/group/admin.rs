@@ -1,8 +1,8 @@
 //! Creates, describes, lists and deletes groups.
 //!
 //! # Invariants
-//! * A group can be changed only in the cluster that owns its topics. A change elsewhere would be
-//!   lost when the topics move.
+//! * A group can be changed only in the primary of a pair. A change in the standby would be
+//!   replaced by the primary's definitions.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

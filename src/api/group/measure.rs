@@ -316,7 +316,7 @@ fn offset_of<'a>(
     let found = positions.binary_search_by_key(&group.id, |position| position.group);
     let position = found.map_or_else(|_| Position::default(), |n| positions[n]);
     // A group that does not read the topic counts only if it has an offset here. It then stands for
-    // a cluster that copied the topic before it moved away, and still copies it from here.
+    // a cluster that copies the topic from here.
     if position.offset.is_none() && !reads(group, topic) {
         return None;
     }

@@ -243,8 +243,8 @@ pub async fn ask_outcome(
         let ask = Ask { producer_id, number, open_ms, is_urgent };
         coordinate(context, coordinator, Step::Ask(ask), own_call()).await?.ended
     } else {
-        // The partition has moved here from another cluster, which has the coordinator. No outcome
-        // reached the partition before the move, so the transaction is aborted.
+        // The partition was taken over from another cluster, which has the coordinator. No outcome
+        // reached the partition before that, so the transaction is aborted.
         let is_committed = false;
         Some(TransactionEnd { producer_id, number, is_committed, ..TransactionEnd::default() })
     };

@@ -55,8 +55,8 @@ struct Changes {
     finished: Vec<(LogId, SettleRecords)>,
     /// The reason why the changes are not accepted now.
     ///
-    /// DURABILITY: an earlier attempt may have committed them, before a topic moved or a limit
-    /// changed. So the client gets the refusal only if the coordinator knows no such commit.
+    /// DURABILITY: an earlier attempt may have committed them, before a takeover or a change of a
+    /// limit. So the client gets the refusal only if the coordinator knows no such commit.
     refusal: Option<Error>,
     /// See [`content`]. 0 if the call has no number, or if the cluster cannot store it yet.
     content_crc: u32,
@@ -137,7 +137,7 @@ impl Changes {
                 if !target.accepts_records && self.refusal.is_none() {
                     self.refusal = Some(context.confirmed_read_only_error(&topic).await);
                 }
-                // The batches are kept, so that a retry after a move can return their offsets.
+                // The batches are kept, so that a retry after a takeover can return their offsets.
                 let target = PartitionRef { accepts_records: true, ..target };
                 self.batches.push((topic, check_for(context, request, target).await?));
             }

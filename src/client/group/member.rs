@@ -495,8 +495,8 @@ impl Member {
     pub(super) fn on_background_failure(&mut self, failures: Vec<(PartitionKey, Error)>) {
         use ErrorReason as R;
         for (key, error) in failures {
-            // The application gets a lost event for partitions that moved to other members, or with
-            // their topic to another cluster.
+            // The application gets a lost event for partitions that moved to other members, also in
+            // a takeover by a standby.
             let has_moved =
                 matches!(error.reason(), R::IllegalGeneration | R::PartitionNotAssigned);
             if self.partitions.get(key).is_some() && !has_moved {

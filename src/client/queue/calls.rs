@@ -1,4 +1,4 @@
-//! The calls of a worker, with their retries. They follow the queue to another cluster.
+//! The calls of a worker, with their retries. They follow a takeover by a standby.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

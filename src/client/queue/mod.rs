@@ -9,7 +9,7 @@
 //! | `task` | the background task, and the records that wait for the application |
 //! | `prefetch` | decides how many records to request |
 //! | `outbox` | collects the outcomes of jobs in batches |
-//! | `calls` | repeats calls, and follows the queue to another cluster |
+//! | `calls` | repeats calls, also across a takeover by a standby |
 //! | `stream` | the Work stream to a node |
 //!
 //! # Invariants

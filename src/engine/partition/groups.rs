@@ -324,7 +324,7 @@ impl Groups {
         leader: LeaderTime,
     ) -> Option<u64> {
         if origin.is_some_and(|origin| origin.by_id.contains_key(queue)) {
-            // The queue has moved there, so this partition would reject each tick.
+            // The queue runs in the origin, so this partition would reject each tick.
             return None;
         }
         self.queues.get(queue)?.tick_wait_ms(leader)
@@ -871,8 +871,8 @@ fn kafka_offset(group: &Group, commit: &OffsetCommit, context: ApplyContext<'_>)
     Some(commit.offset.min(context.log_end))
 }
 
-/// Fails for a queue of the origin. Its workers use the other cluster until the topic has moved
-/// here. Otherwise both clusters would deliver its records.
+/// Fails for a queue of the origin. Its workers use the other cluster until this one takes
+/// over. Otherwise both clusters would deliver its records.
 fn check_queue(group: &GroupId, context: ApplyContext<'_>) -> Result<(), Rejection> {
     if context.origin.is_some_and(|origin| origin.by_id.contains_key(group)) {
         Err(Rejection::ReadOnlyMirror)

@@ -226,7 +226,7 @@ async fn a_new_user_does_not_inherit_the_generated_queues_of_its_name() {
     assert_eq!(successor.get(&queue).await.unwrap_err().code, ACCESS_REFUSED);
 }
 
-/// A restore or a move brings a queue to a cluster whose users already exist.
+/// A restore brings a queue to a cluster whose users already exist.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_generated_queue_does_not_belong_to_a_namesake_in_another_cluster() {
     let mut origin = Site::start().await;

@@ -391,7 +391,7 @@ async fn a_former_leader_gets_the_compacted_records_although_its_log_is_longer()
     (0..20).for_each(|_| assert_eq!(world.check(false, "the end"), end));
 }
 
-/// The offset is that of another cluster, from which the topic has moved here. A replica that is
+/// The offset is that of another cluster, from which this one has taken over. A replica that is
 /// down can have the key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tombstones_stay_until_all_replicas_of_this_cluster_have_compacted() {

@@ -24,7 +24,7 @@ const ROUND: u32 = 200;
 /// The latest value of each key.
 type Table = BTreeMap<u32, u32>;
 
-/// Two clusters of one node, and the records that the owner of the topic has acknowledged.
+/// Two clusters of one node, and the records that the origin of the topic has acknowledged.
 struct Clusters {
     nodes: [Cluster; 2],
     expected: Table,

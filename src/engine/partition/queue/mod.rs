@@ -308,7 +308,7 @@ impl Queue {
         *self = kept;
     }
 
-    /// Stops the time until the next command, for a queue that has moved to another log.
+    /// Stops the time until the next command, for a queue that another log has taken over.
     pub(super) fn leave_leader(&mut self) {
         self.state.leader_epoch = 0;
     }

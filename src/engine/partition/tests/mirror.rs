@@ -151,7 +151,7 @@ proptest! {
             prop_assert_eq!(
                 known,
                 &origin.states[at],
-                "a promotion needs the groups and producers"
+                "a takeover needs the groups and producers"
             );
         }
         let next_offset = origin.positions[last].tip.end_offset;
@@ -384,7 +384,7 @@ fn a_group_continues_at_its_copied_offset_on_a_mirror() {
     for entry in &origin.entries {
         mirror.append(copy_of(entry.clone()));
     }
-    // The group gets members here before this partition knows that its topic has moved.
+    // The group gets members here before this partition knows that it has taken over.
     let fenced = mirror.append(Entry::new(Kind::Control, 0, 0, fence(8).to_payload(), 0));
     let expected = Reply::GenerationFenced { generation: 8, previous: 3, offset: 2 };
     assert_eq!(fenced, Effect::Control(Ok(expected)));
@@ -395,7 +395,7 @@ fn a_group_continues_at_its_copied_offset_on_a_mirror() {
 
 /// The cluster had reset the queue before another one took over, which did not get the reset.
 #[test]
-fn a_queue_keeps_its_progress_when_it_moves_back() {
+fn a_queue_keeps_its_progress_after_a_second_takeover() {
     let lease = LeaseRecords {
         group: group("g"),
         count_max: 3,
@@ -420,7 +420,7 @@ fn a_queue_keeps_its_progress_when_it_moves_back() {
 
 /// The clock of the new cluster has another start, so it must not end the leases.
 #[test]
-fn a_queue_moves_with_its_leases() {
+fn a_takeover_keeps_the_leases_of_a_queue() {
     let set = SetRole { version: 1, seal: Some(Uuid::from_u128(9).into()) };
     let lease = |leader_ms| {
         let group = group("g");

@@ -60,9 +60,9 @@ pub(super) fn build(
     request
 }
 
-/// Returns the id by which an endpoint recognizes a repeated record. The id survives a move to
-/// another cluster. If an offset is used again after a recovery, the append time gives the new
-/// record another id.
+/// Returns the id by which an endpoint recognizes a repeated record. The id survives a takeover by
+/// a standby. If an offset is used again after a recovery, the append time gives the new record
+/// another id.
 fn webhook_id(queue: Id, delivery: &Delivery) -> String {
     let Delivery { topic, partition, offset, append_time_ms, .. } = delivery;
     let text = format!("{}/{topic}/{partition}/{offset}/{append_time_ms}", queue.uuid());
