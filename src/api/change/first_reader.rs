@@ -2,8 +2,8 @@
 //! records while it has no group. After that, it deletes whatever its groups have passed.
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::Topic;
-use quipu_engine::group::{Group, Mode, subscription};
+use quipu_engine::group::Group;
+use quipu_engine::group::subscription::{self, is_first_reader, reads};
 use quipu_protocol::proto::v1::{self as api, Loss, LossKind};
 
 use super::topics::of_topic;
@@ -43,7 +43,8 @@ impl Planner<'_> {
         let is_selective = has_filter || group.settings().ttl_ms > 0;
         let mut losses = Vec::new();
         for topic in Vec::from_iter(subscription::topics(state, group)) {
-            if !waits_for_reader(state, topic) {
+            let is_read = state.groups().get(group.id).is_some_and(|it| reads(it, topic));
+            if is_read || !is_first_reader(state, group, topic) {
                 continue;
             }
             let all = 0..topic.partitions.len() as u32;
@@ -68,12 +69,4 @@ impl Planner<'_> {
         }
         losses
     }
-}
-
-fn waits_for_reader(state: &State, topic: &Topic) -> bool {
-    let reads = |group: &Group| group.mode() != Mode::Link && subscription::reads(group, topic);
-    topic.retention().is_until_consumed
-        && !topic.config.needs_subscribers
-        && topic.accepts_records()
-        && !state.groups().iter().any(|group| reads(group))
 }

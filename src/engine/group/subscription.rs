@@ -355,6 +355,17 @@ pub fn reads(group: &Group, topic: &Topic) -> bool {
     selects(group, topic) && (!topic.config.is_temporary || group.is_temporary())
 }
 
+/// Returns true if a topic keeps its records only because no group other than `group` reads it.
+/// Whatever that group passes is then deleted, even if nobody has read it.
+pub fn is_first_reader(state: &State, group: &Group, topic: &Topic) -> bool {
+    let is_other =
+        |other: &Group| other.id != group.id && other.mode() != Mode::Link && reads(other, topic);
+    topic.retention().is_until_consumed
+        && !topic.config.needs_subscribers
+        && topic.accepts_records()
+        && !state.groups().iter().any(|other| is_other(other))
+}
+
 /// Like [`reads`], but also for the topics of exclusive queues, as the commands of all versions
 /// decide. Another cluster only counts if the topic keeps records for it, and does not begin to
 /// copy copies.

@@ -10,7 +10,7 @@ use quipu_api::peer::RequestContext;
 use quipu_api::{Error, PartitionRef};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Id, topic_of};
-use quipu_engine::group::subscription::reads_name;
+use quipu_engine::group::subscription::{is_first_reader, reads_name};
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{METADATA_BYTES_MAX, NO_START, OffsetCommit};
 use quipu_protocol::proto::access::Permission;
@@ -567,12 +567,13 @@ async fn fill_in(
     let mut known = Vec::new();
     for OffsetFetchResponseTopics { name, partitions } in topics {
         let Some(topic) = state.topic_named(name) else { continue };
+        let is_first = reads_name(group, name) && is_first_reader(state, group, topic);
         for response in partitions {
             let partition = partition_of(response.partition_index);
             if (partition as usize) < topic.partitions.len() {
                 let start = group.start_offset(topic.id, partition).unwrap_or(NO_START);
                 logs.push((topic.log_id(partition), start));
-                known.push(response);
+                known.push((response, is_first));
             }
         }
     }
@@ -586,7 +587,7 @@ async fn fill_in(
         let topic = topic_of(log).and_then(|(id, _)| state.topic(id));
         topic.is_some_and(|topic| !state.former_progress(topic).is_empty())
     };
-    for ((response, found), log) in known.into_iter().zip(found).zip(partitions) {
+    for (((response, is_first), found), log) in known.into_iter().zip(found).zip(partitions) {
         match found {
             Ok(found) if must_be_stable && found.held_by.is_some() => {
                 // The client asks again.
@@ -615,6 +616,9 @@ async fn fill_in(
                         i32::try_from(found.leader_epoch).unwrap_or(-1);
                 }
             }
+            // DURABILITY: Kafka's clients start at the end by default, and the topic would delete
+            // the records that it has kept for its first reader.
+            Ok(found) if is_first => response.committed_offset = found.log_start_offset as i64,
             Ok(_) => {}
             Err(error) => {
                 // Java accepts the code of a loading coordinator only for a whole group.

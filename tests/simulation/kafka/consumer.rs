@@ -211,6 +211,17 @@ async fn a_member_that_commits_nothing_leaves_no_offset() {
     assert_eq!(reader.committed().await, -1);
 }
 
+#[apply(simulated)]
+async fn the_first_group_gets_the_records_that_a_topic_has_kept_for_it() {
+    let (cluster, grpc) = start_with_records().await;
+    let consumed = [("retention".to_owned(), "consumed".to_owned())];
+    grpc.alter_topic(TOPIC, consumed.into(), vec![]).await.unwrap();
+    grpc.delete_records(TOPIC, 0, 2).await.unwrap();
+    let addresses = cluster.addresses();
+    Member::new(&addresses).await.wait_for_partitions(1).await;
+    assert_eq!(ClassicMember::new(&addresses).await.committed().await, 2);
+}
+
 /// A client commits its position before it gives a partition back. That must not undo the reset.
 #[apply(simulated)]
 async fn a_reset_moves_a_running_member() {

@@ -116,6 +116,17 @@ async fn the_first_member_creates_a_queue_whose_records_it_accepts_releases_and_
 }
 
 #[apply(simulated)]
+async fn the_first_share_group_gets_the_records_that_a_topic_has_kept_for_it() {
+    let (cluster, mut consumer) = start().await;
+    let admin = cluster.client();
+    let consumed = [("retention".to_owned(), "consumed".to_owned())];
+    admin.alter_topic(TOPIC, consumed.into(), vec![]).await.unwrap();
+    send(&admin, 0..2).await;
+    heartbeat(&mut consumer.client, QUEUE, 0).await;
+    assert_eq!(acquire(&mut consumer).await[0].value, "0");
+}
+
+#[apply(simulated)]
 async fn invalid_acknowledgements_settle_nothing() {
     let (cluster, mut consumer) = start().await;
     let admin = cluster.client();
