@@ -170,7 +170,8 @@ Examples:
   quipu doctor                             find faults and their remedies
 
 Exit codes: 0 success, 1 failure or fault found, 2 invalid command line or configuration,
-3 not found, 4 unavailable or outcome unknown, 5 not allowed in the current state";
+3 not found, 4 unavailable or outcome unknown, 5 not allowed in the current state, 6 `apply
+--dry-run` has found a difference";
 
 fn after_help() -> String {
     format!("{}\n\n{EXAMPLES}", connection::Args::help())

@@ -221,11 +221,11 @@ Examples:
   quipu user revoke billing --token-id 3f9a1c20
   quipu produce orders --ca ca.crt --token shop.token
 
-Tokens are valid in one cluster. If topics can move to another one, its users need the same
-tokens there: quipu --context dr user create shop --write 'orders*' --existing shop.token
+Tokens are valid in one cluster and its standby. To use one in another cluster, too:
+  quipu --context branch user create shop --write 'orders*' --existing shop.token
 
-A member of a group needs only --group, which also allows it to reset and delete the group. To
-create a group, a user also needs --read for its topics.
+A member of a group needs --group, and --read for the group's topics. --group also allows it to
+reset and delete the group.
 
 JSON:
   create, token  {name, token, token_id, expires_ms}; expires_ms is null for never, and
