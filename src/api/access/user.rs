@@ -444,9 +444,14 @@ fn shown(user: &User) -> api::User {
             grants.push(grant);
         }
     }
+    let mut acl_grants = grants.clone();
+    acl_grants.retain(|api::Grant { permission, name }| {
+        !user.grants.contains(&Grant { permission: *permission, name: name.clone(), acl: None })
+    });
     api::User {
         name: user.name.clone(),
         grants,
+        acl_grants,
         tokens: tokens.collect(),
         identities: user.identities.clone(),
         quota,

@@ -58,7 +58,7 @@ impl Planner<'_> {
         let tokens = count(user.tokens.len() as u64, "token");
         let text = format!("{} will be deleted, with {tokens}.", user.name);
         let mut losses = vec![loss(LossKind::Access, (&user.name, &user.unique_name), None, text)];
-        losses.extend(removed_routes(&state, user, None, request.routes())?);
+        losses.extend(dependent_routes(&state, user, None, request.routes())?);
         Ok(losses)
     }
 
@@ -82,7 +82,7 @@ impl Planner<'_> {
             let object = (&*before.name, &*before.unique_name);
             losses.push(loss(LossKind::Access, object, Some(grants + logins), text));
         }
-        losses.extend(removed_routes(&state, before, Some(&after), request.routes())?);
+        losses.extend(dependent_routes(&state, before, Some(&after), request.routes())?);
         Ok(losses)
     }
 
@@ -138,22 +138,21 @@ fn find_user<'a>(state: &'a State, name: &str) -> Result<&'a User, Error> {
     Ok(state.user(name).ok_or_else(|| AccessError::UnknownUser(name.to_owned()))?)
 }
 
-/// Returns the loss of the routes that are removed together with the permissions of a user.
-fn removed_routes(
+/// Describes the routes that depend on the permissions which a user loses.
+fn dependent_routes(
     state: &State,
     before: &User,
     after: Option<&User>,
     action: RouteAction,
 ) -> Result<Option<Loss>, Error> {
     let (_, described) = routes::outliving(state, before, after);
-    match action {
-        _ if described.is_empty() => Ok(None),
-        RouteAction::Keep => Ok(None),
-        RouteAction::Unspecified => Err(user::undecided_routes(&before.name, &described)),
-        RouteAction::Unbind => {
-            let text = format!("These routes will be removed: {}.", user::some_routes(&described));
-            let object = (&*before.name, &*before.unique_name);
-            Ok(Some(loss(LossKind::Routes, object, Some(described.len() as u64), text)))
-        }
-    }
+    let fate = match action {
+        _ if described.is_empty() => return Ok(None),
+        RouteAction::Unspecified => return Err(user::undecided_routes(&before.name, &described)),
+        RouteAction::Keep => "keep delivering records without these permissions",
+        RouteAction::Unbind => "be removed",
+    };
+    let text = format!("These routes will {fate}: {}.", user::some_routes(&described));
+    let object = (&*before.name, &*before.unique_name);
+    Ok(Some(loss(LossKind::Routes, object, Some(described.len() as u64), text)))
 }

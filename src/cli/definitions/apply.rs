@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use quipu_client::Client;
+use quipu_client::{Client, Error};
 use quipu_protocol::types::input::{decode, read_text};
 use serde_json::json;
 
 use super::document::{Mistake, Node};
-use super::model::Definitions;
+use super::model::{Definitions, Kind};
 use super::plan::{self, Action, Edit};
 use super::present::Present;
 use super::{check, rabbitmq, read};
@@ -144,7 +144,14 @@ impl Args {
         let previews = edits.iter_mut().map(|edit| async move {
             let place = self.place_of(edit);
             for step in &mut edit.steps {
-                step.preview(client, present).await.with_context(|| place.clone())?;
+                match step.preview(client, present).await {
+                    Err(error @ Error::FailedPrecondition(_)) if edit.kind == Kind::User => {
+                        let hint = "list all routes in the file, or decide about them first with \
+                                    `quipu user revoke` or `quipu user delete`";
+                        return Err(with_hint(anyhow!(error).context(place), hint.to_owned()));
+                    }
+                    previewed => previewed.with_context(|| place.clone())?,
+                }
             }
             Ok(())
         });

@@ -8,7 +8,7 @@ use quipu_protocol::proto::v1::{DeadLetterRoute, GroupMode};
 use quipu_protocol::types::now_ms;
 
 use super::document::Mistake;
-use super::model::{Binding, Definitions, Exchange, Group, Kind};
+use super::model::{Binding, Definitions, Exchange, Group, Kind, Topic};
 use super::present::Present;
 use crate::offset_spec::time_of;
 
@@ -67,6 +67,26 @@ pub(super) fn mistakes(
         found.push(Mistake::new(user.line, "users need a cluster with TLS, and a login"));
     }
     found
+}
+
+/// Returns true if a file lists each route that the cluster has afterwards. Its author has then
+/// decided that these routes stay, whoever loses a permission.
+pub(super) fn lists_all_routes(
+    wanted: &Definitions,
+    present: &Present,
+    after: &Definitions,
+) -> bool {
+    let is_listed = |(name, exchange): (&String, &Exchange)| match wanted.exchanges.get(name) {
+        Some(listed) => listed.bindings.len() == exchange.bindings.len(),
+        None => exchange.bindings.is_empty() && exchange.settings.alternate.is_empty(),
+    };
+    let has_route = |queue: &Group| {
+        let has_policy = |own: &Topic| own.config.contains_key("sqs.RedrivePolicy");
+        queue.settings.route.is_some() || queue.own_topic.as_ref().is_some_and(has_policy)
+    };
+    !present.has_temporary_bindings
+        && after.exchanges.iter().all(is_listed)
+        && after.groups.iter().all(|(name, it)| wanted.groups.contains_key(name) || !has_route(it))
 }
 
 /// Returns the reason why no dead letter on a route would reach a queue, if that is so.

@@ -12,8 +12,8 @@ pub(crate) struct Args {}
 
 const AFTER_HELP: &str = "\
 Prints the topics, groups, queues, exchanges, bindings and users that you may see, with the
-settings that were chosen for them. It omits tokens, webhooks, offsets, mirrors, temporary queues
-and the groups of Kafka clients.
+settings that were chosen for them. It omits tokens, webhooks, offsets, mirrors, temporary queues,
+Kafka's ACLs and the groups of Kafka clients.
 
 Examples:
   quipu dump > quipu.yaml
@@ -25,6 +25,9 @@ pub(crate) async fn run(client: &Client, output: &mut Output) -> anyhow::Result<
     let present = Present::read(client).await?;
     for queue in present.groups.values().filter(|queue| queue.webhook.is_some()) {
         tell(format!("the webhook of {} is secret, and not included", queue.name));
+    }
+    for user in &present.users_with_acls {
+        tell(format!("the Kafka ACLs of {user} are not included"));
     }
     let document = write::definitions(&present.definitions);
     match output.format {

@@ -10,6 +10,7 @@ use quipu_protocol::advice;
 use quipu_protocol::proto::v1::{self as api, RouteAction};
 use serde::Serialize;
 
+use super::check::lists_all_routes;
 use super::document::Mistake;
 use super::model::{Definitions, Exchange, Kind, Topic, User, grant};
 use super::present::{self, Present};
@@ -74,20 +75,22 @@ pub(super) fn edits(
             it.exchange(exchange, known.exchanges.get(name))
         });
     }
+    let keeps_routes = lists_all_routes(wanted, present, after);
+    let routes = if keeps_routes { RouteAction::Keep } else { RouteAction::Unspecified };
     for (name, user) in &wanted.users {
         add(Kind::User, name, user.line, &|edit| {
-            edit.user(user, known.users.get(name));
+            edit.user(user, known.users.get(name), routes);
             Ok(())
         });
     }
     if !conflicts.is_empty() {
         return Err(conflicts);
     }
-    edits.extend(deletions(known, after));
+    edits.extend(deletions(known, after, routes));
     Ok(edits)
 }
 
-fn deletions(known: &Definitions, after: &Definitions) -> Vec<Edit> {
+fn deletions(known: &Definitions, after: &Definitions, routes: RouteAction) -> Vec<Edit> {
     let mut edits = Vec::new();
     let mut delete = |kind, name: &str, phase, request| {
         let mut edit = Edit::new(Action::Delete, kind, name, 0);
@@ -111,8 +114,7 @@ fn deletions(known: &Definitions, after: &Definitions) -> Vec<Edit> {
         }
     }
     for name in known.users.keys().filter(|name| !after.users.contains_key(*name)) {
-        let request =
-            api::DeleteUserRequest { name: name.clone(), routes: RouteAction::Keep.into() };
+        let request = api::DeleteUserRequest { name: name.clone(), routes: routes.into() };
         delete(Kind::User, name, Phase::Users, Request::change(request));
     }
     edits
@@ -252,7 +254,7 @@ impl Edit {
         Ok(())
     }
 
-    fn user(&mut self, new: &User, old: Option<&User>) {
+    fn user(&mut self, new: &User, old: Option<&User>, routes: RouteAction) {
         self.describe(old.map(write::user), &write::user(new));
         let name = self.name.clone();
         let Some(old) = old else {
@@ -262,8 +264,7 @@ impl Edit {
             self.push(Phase::Logins, Request::CreateUser(new.creation(&name)));
             return;
         };
-        // The file decides about the bindings, whoever has created them.
-        let routes = RouteAction::Keep.into();
+        let routes = routes.into();
         let unchanged = api::AlterUserRequest { name, routes, ..Default::default() };
         if new.quota != old.quota {
             let request = api::AlterUserRequest { quota: Some(new.quota), ..unchanged.clone() };

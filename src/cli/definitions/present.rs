@@ -21,6 +21,9 @@ pub(super) struct Present {
     pub(super) groups: BTreeMap<String, api::Group>,
     /// The name of the user who runs the command. Empty without a login.
     pub(super) user: String,
+    pub(super) users_with_acls: Vec<String>,
+    /// True if a temporary queue has a binding.
+    pub(super) has_temporary_bindings: bool,
 }
 
 impl Present {
@@ -38,12 +41,16 @@ impl Present {
             let group = group(found, &present.topics).with_context(|| format!("queue {name}"))?;
             all.groups.insert(name.clone(), group);
         }
-        add_exchanges(all, client).await?;
+        present.has_temporary_bindings = add_exchanges(all, client).await?;
         if present.user.is_empty() {
             all.kinds.remove(&Kind::User);
         } else {
-            let users = client.list_users().await?.into_iter();
-            all.users = users.map(|found| (found.name.clone(), user(found))).collect();
+            for found in client.list_users().await? {
+                if !found.acl_grants.is_empty() {
+                    present.users_with_acls.push(found.name.clone());
+                }
+                all.users.insert(found.name.clone(), user(found));
+            }
         }
         Ok(present)
     }
@@ -118,13 +125,16 @@ fn group(
     Ok(group)
 }
 
-async fn add_exchanges(all: &mut Definitions, client: &Client) -> anyhow::Result<()> {
+/// Returns true if a binding was left out.
+async fn add_exchanges(all: &mut Definitions, client: &Client) -> anyhow::Result<bool> {
+    let mut has_omitted = false;
     for settings in client.list_exchanges("").await? {
         all.exchanges.insert(settings.name.clone(), Exchange { settings, ..Exchange::default() });
     }
     for found in client.list_bindings("", "").await? {
         // The bindings of temporary queues come and go with their clients.
         if !found.to_exchange && !all.groups.contains_key(&found.destination) {
+            has_omitted = true;
             continue;
         }
         let Some(exchange) = all.exchanges.get_mut(&found.source) else { continue };
@@ -138,10 +148,12 @@ async fn add_exchanges(all: &mut Definitions, client: &Client) -> anyhow::Result
     }
     all.exchanges
         .retain(|name, it| !it.bindings.is_empty() || Exchange::predeclared(name).is_none());
-    Ok(())
+    Ok(has_omitted)
 }
 
-fn user(found: api::User) -> User {
+fn user(mut found: api::User) -> User {
+    // Applied elsewhere, they would grant more than the ACLs do.
+    found.grants.retain(|grant| !found.acl_grants.contains(grant));
     User {
         line: 0,
         grants: found.grants.into_iter().map(|grant| (grant.permission(), grant.name)).collect(),

@@ -5,7 +5,6 @@ use quipu_engine::group::subscription::is_pattern;
 use quipu_protocol::proto::v1::{self as api, Change, Loss};
 
 use super::present::Present;
-use crate::output::tell;
 
 /// The phases of `quipu apply`, in their order. Whatever adds comes before whatever removes, so
 /// that a record always has a route, and a renamed group misses no consumed records.
@@ -124,20 +123,11 @@ impl Step {
     }
 
     async fn apply(&self, client: &Client, change: &Change) -> Result<(), Error> {
-        use api::apply_change_response::Response;
         let is_deletion = matches!(self.phase, Phase::DeletedGroups | Phase::DeletedTopics);
-        let routes = match client.apply_change(change.clone(), self.losses.clone()).await {
+        match client.apply_change(change.clone(), self.losses.clone()).await {
             // An auto-delete exchange ends with its last binding.
-            Err(Error::NotFound(_)) if is_deletion => return Ok(()),
-            applied => match applied?.response {
-                Some(Response::AlterUser(altered)) => altered.routes,
-                Some(Response::DeleteUser(deleted)) => deleted.routes,
-                _ => return Ok(()),
-            },
-        };
-        for route in routes {
-            tell(format!("kept, although its user has lost the permission: {route}"));
+            Err(Error::NotFound(_)) if is_deletion => Ok(()),
+            applied => applied.map(drop),
         }
-        Ok(())
     }
 }

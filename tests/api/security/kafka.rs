@@ -849,7 +849,8 @@ async fn an_audit_of_a_topic_sees_the_rest_of_a_revoked_acl_and_each_pattern() {
         ],
         ..Default::default()
     };
-    client(&cluster, Some(&tls)).call(change).await.unwrap();
+    let changed = client(&cluster, Some(&tls)).call(change).await.unwrap();
+    assert_eq!(changed.user.unwrap().acl_grants, [grant(api::Permission::Read, "pay-eu")]);
     let matching = DescribeAclsRequest {
         pattern_type: 2,
         resource_name: Some("pay-eu".to_owned()),

@@ -57,7 +57,7 @@ const (
 	LossKind_LOSS_KIND_GROUP LossKind = 13
 	// Groups lose a topic that they read.
 	LossKind_LOSS_KIND_READERS LossKind = 14
-	// Bindings and other routes no longer deliver records.
+	// Bindings and other routes are removed, or outlive the permissions that they needed.
 	LossKind_LOSS_KIND_ROUTES LossKind = 15
 	// A user loses permissions or logins.
 	LossKind_LOSS_KIND_ACCESS LossKind = 16

@@ -570,7 +570,7 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms*\xd9G\n" +
+	"\x0f_retry_after_ms*\xdfG\n" +
 	"\vErrorReason\x12R\n" +
 	"\x18ERROR_REASON_UNSPECIFIED\x10\x00\x1a4\xa2\xb7\x180\n" +
 	"\bINTERNAL\x1a$see the message and the server's log\x12u\n" +
@@ -589,9 +589,9 @@ const file_quipu_v1_error_proto_rawDesc = "" +
 	"\x1cERROR_REASON_BATCH_TOO_LARGE\x10\a\x1ah\xa2\xb7\x18d\n" +
 	"\x10INVALID_ARGUMENT\x1aKsend smaller batches, or raise `max.message.bytes` with `quipu topic alter`\"\x03max\x12u\n" +
 	"#ERROR_REASON_DECOMPRESSED_TOO_LARGE\x10\b\x1aL\xa2\xb7\x18H\n" +
-	"\x10INVALID_ARGUMENT\x1a/send smaller batches, or send them uncompressed\"\x03max\x12R\n" +
-	"\x1eERROR_REASON_UNSUPPORTED_CODEC\x10\t\x1a.\xa2\xb7\x18*\n" +
-	"\x10INVALID_ARGUMENT\x1a\x0fuse lz4 or none\"\x05codec\x12\x84\x01\n" +
+	"\x10INVALID_ARGUMENT\x1a/send smaller batches, or send them uncompressed\"\x03max\x12X\n" +
+	"\x1eERROR_REASON_UNSUPPORTED_CODEC\x10\t\x1a4\xa2\xb7\x180\n" +
+	"\x10INVALID_ARGUMENT\x1a\x15use zstd, lz4 or none\"\x05codec\x12\x84\x01\n" +
 	"\x1aERROR_REASON_UNKNOWN_TOPIC\x10\n" +
 	"\x1ad\xa2\xb7\x18`\n" +
 	"\tNOT_FOUND\x1aLlist topics with `quipu topic list`, or create one with `quipu topic create`\"\x05topic\x12e\n" +

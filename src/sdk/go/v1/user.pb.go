@@ -322,7 +322,9 @@ type User struct {
 	// token, or `certificate:` and a name in a client certificate. `*` matches any text.
 	Identities []string `protobuf:"bytes,4,rep,name=identities,proto3" json:"identities,omitempty"`
 	// The limits. Absent if the user has none.
-	Quota         *Quota `protobuf:"bytes,5,opt,name=quota,proto3" json:"quota,omitempty"`
+	Quota *Quota `protobuf:"bytes,5,opt,name=quota,proto3" json:"quota,omitempty"`
+	// Those of `grants` that only Kafka ACLs give. An ACL may allow less than its permission.
+	AclGrants     []*Grant `protobuf:"bytes,6,rep,name=acl_grants,json=aclGrants,proto3" json:"acl_grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -388,6 +390,13 @@ func (x *User) GetIdentities() []string {
 func (x *User) GetQuota() *Quota {
 	if x != nil {
 		return x.Quota
+	}
+	return nil
+}
+
+func (x *User) GetAclGrants() []*Grant {
+	if x != nil {
+		return x.AclGrants
 	}
 	return nil
 }
@@ -1002,7 +1011,7 @@ const file_quipu_v1_user_proto_rawDesc = "" +
 	"\x06_callsB\r\n" +
 	"\v_partitionsB\t\n" +
 	"\a_groupsB\x0f\n" +
-	"\r_stored_bytes\"\xb3\x01\n" +
+	"\r_stored_bytes\"\xe3\x01\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x06grants\x18\x02 \x03(\v2\x0f.quipu.v1.GrantR\x06grants\x12'\n" +
@@ -1010,7 +1019,9 @@ const file_quipu_v1_user_proto_rawDesc = "" +
 	"\n" +
 	"identities\x18\x04 \x03(\tR\n" +
 	"identities\x12%\n" +
-	"\x05quota\x18\x05 \x01(\v2\x0f.quipu.v1.QuotaR\x05quota\"\x87\x01\n" +
+	"\x05quota\x18\x05 \x01(\v2\x0f.quipu.v1.QuotaR\x05quota\x12.\n" +
+	"\n" +
+	"acl_grants\x18\x06 \x03(\v2\x0f.quipu.v1.GrantR\taclGrants\"\x87\x01\n" +
 	"\bNewToken\x12\x16\n" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x12\x1d\n" +
 	"\n" +
@@ -1101,31 +1112,32 @@ var file_quipu_v1_user_proto_depIdxs = []int32{
 	1,  // 1: quipu.v1.User.grants:type_name -> quipu.v1.Grant
 	2,  // 2: quipu.v1.User.tokens:type_name -> quipu.v1.Token
 	3,  // 3: quipu.v1.User.quota:type_name -> quipu.v1.Quota
-	1,  // 4: quipu.v1.CreateUserRequest.grants:type_name -> quipu.v1.Grant
-	5,  // 5: quipu.v1.CreateUserRequest.tokens:type_name -> quipu.v1.NewToken
-	3,  // 6: quipu.v1.CreateUserRequest.quota:type_name -> quipu.v1.Quota
-	4,  // 7: quipu.v1.CreateUserResponse.user:type_name -> quipu.v1.User
-	4,  // 8: quipu.v1.ListUsersResponse.users:type_name -> quipu.v1.User
-	1,  // 9: quipu.v1.AlterUserRequest.grant:type_name -> quipu.v1.Grant
-	1,  // 10: quipu.v1.AlterUserRequest.revoke:type_name -> quipu.v1.Grant
-	5,  // 11: quipu.v1.AlterUserRequest.add_tokens:type_name -> quipu.v1.NewToken
-	3,  // 12: quipu.v1.AlterUserRequest.quota:type_name -> quipu.v1.Quota
-	0,  // 13: quipu.v1.AlterUserRequest.routes:type_name -> quipu.v1.RouteAction
-	4,  // 14: quipu.v1.AlterUserResponse.user:type_name -> quipu.v1.User
-	0,  // 15: quipu.v1.DeleteUserRequest.routes:type_name -> quipu.v1.RouteAction
-	6,  // 16: quipu.v1.UserService.CreateUser:input_type -> quipu.v1.CreateUserRequest
-	8,  // 17: quipu.v1.UserService.ListUsers:input_type -> quipu.v1.ListUsersRequest
-	10, // 18: quipu.v1.UserService.AlterUser:input_type -> quipu.v1.AlterUserRequest
-	12, // 19: quipu.v1.UserService.DeleteUser:input_type -> quipu.v1.DeleteUserRequest
-	7,  // 20: quipu.v1.UserService.CreateUser:output_type -> quipu.v1.CreateUserResponse
-	9,  // 21: quipu.v1.UserService.ListUsers:output_type -> quipu.v1.ListUsersResponse
-	11, // 22: quipu.v1.UserService.AlterUser:output_type -> quipu.v1.AlterUserResponse
-	13, // 23: quipu.v1.UserService.DeleteUser:output_type -> quipu.v1.DeleteUserResponse
-	20, // [20:24] is the sub-list for method output_type
-	16, // [16:20] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	1,  // 4: quipu.v1.User.acl_grants:type_name -> quipu.v1.Grant
+	1,  // 5: quipu.v1.CreateUserRequest.grants:type_name -> quipu.v1.Grant
+	5,  // 6: quipu.v1.CreateUserRequest.tokens:type_name -> quipu.v1.NewToken
+	3,  // 7: quipu.v1.CreateUserRequest.quota:type_name -> quipu.v1.Quota
+	4,  // 8: quipu.v1.CreateUserResponse.user:type_name -> quipu.v1.User
+	4,  // 9: quipu.v1.ListUsersResponse.users:type_name -> quipu.v1.User
+	1,  // 10: quipu.v1.AlterUserRequest.grant:type_name -> quipu.v1.Grant
+	1,  // 11: quipu.v1.AlterUserRequest.revoke:type_name -> quipu.v1.Grant
+	5,  // 12: quipu.v1.AlterUserRequest.add_tokens:type_name -> quipu.v1.NewToken
+	3,  // 13: quipu.v1.AlterUserRequest.quota:type_name -> quipu.v1.Quota
+	0,  // 14: quipu.v1.AlterUserRequest.routes:type_name -> quipu.v1.RouteAction
+	4,  // 15: quipu.v1.AlterUserResponse.user:type_name -> quipu.v1.User
+	0,  // 16: quipu.v1.DeleteUserRequest.routes:type_name -> quipu.v1.RouteAction
+	6,  // 17: quipu.v1.UserService.CreateUser:input_type -> quipu.v1.CreateUserRequest
+	8,  // 18: quipu.v1.UserService.ListUsers:input_type -> quipu.v1.ListUsersRequest
+	10, // 19: quipu.v1.UserService.AlterUser:input_type -> quipu.v1.AlterUserRequest
+	12, // 20: quipu.v1.UserService.DeleteUser:input_type -> quipu.v1.DeleteUserRequest
+	7,  // 21: quipu.v1.UserService.CreateUser:output_type -> quipu.v1.CreateUserResponse
+	9,  // 22: quipu.v1.UserService.ListUsers:output_type -> quipu.v1.ListUsersResponse
+	11, // 23: quipu.v1.UserService.AlterUser:output_type -> quipu.v1.AlterUserResponse
+	13, // 24: quipu.v1.UserService.DeleteUser:output_type -> quipu.v1.DeleteUserResponse
+	21, // [21:25] is the sub-list for method output_type
+	17, // [17:21] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_quipu_v1_user_proto_init() }

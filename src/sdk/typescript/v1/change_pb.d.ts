@@ -704,7 +704,7 @@ export enum LossKind {
   READERS = 14,
 
   /**
-   * Bindings and other routes no longer deliver records.
+   * Bindings and other routes are removed, or outlive the permissions that they needed.
    *
    * @generated from enum value: LOSS_KIND_ROUTES = 15;
    */

@@ -188,6 +188,13 @@ export declare type User = Message<"quipu.v1.User"> & {
    * @generated from field: quipu.v1.Quota quota = 5;
    */
   quota?: Quota | undefined;
+
+  /**
+   * Those of `grants` that only Kafka ACLs give. An ACL may allow less than its permission.
+   *
+   * @generated from field: repeated quipu.v1.Grant acl_grants = 6;
+   */
+  aclGrants: Grant[];
 };
 
 /**

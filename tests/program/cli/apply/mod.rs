@@ -268,6 +268,13 @@ async fn users_are_applied_without_their_tokens() {
     let seen = out(&quipu(&team, "dump", "")).to_owned();
     assert!(seen.contains("a1") && !seen.contains("b1") && !seen.contains("secret"), "{seen}");
     expect_error(&quipu(&team, "topic delete b1 --dry-run", ""), 5, "--manage");
+
+    let routes = "queues: {q: }\nexchanges: {e: {bindings: {queue: q}}}\n";
+    out(&quipu(&ops, "apply - --yes", &format!("{routes}users: {{team: {{read: [e, q]}}}}")));
+    let revocation = "users: {team: {read: [q]}}";
+    expect_error(&quipu(&ops, "apply - --yes", revocation), 5, "binding e to q");
+    let plan = out(&quipu(&ops, "apply - --yes", &format!("{routes}{revocation}"))).to_owned();
+    assert!(plan.contains("! These routes will keep delivering"), "{plan}");
     out(&quipu(&ops, "apply - --prune --yes", "users: {}"));
     assert!(out(&quipu(&ops, "dump", "")).ends_with("users:\n  ops:\n    admin: true\n"));
     // The audit log names the call that a change contains.

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from quipu.v1 import access_pb2 as quipu_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13quipu/v1/user.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\"?\n\x05Grant\x12(\n\npermission\x18\x01 \x01(\x0e\x32\x14.quipu.v1.Permission\x12\x0c\n\x04name\x18\x02 \x01(\t\"S\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_ms\x18\x02 \x01(\x03\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x16\n\x0ehas_scram_keys\x18\x04 \x01(\x08\"\xc1\x02\n\x05Quota\x12#\n\x16write_bytes_per_second\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\"\n\x15read_bytes_per_second\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x18\n\x0b\x63onnections\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x12\n\x05\x63\x61lls\x18\x04 \x01(\rH\x03\x88\x01\x01\x12\x17\n\npartitions\x18\x05 \x01(\rH\x04\x88\x01\x01\x12\x13\n\x06groups\x18\x06 \x01(\rH\x05\x88\x01\x01\x12\x19\n\x0cstored_bytes\x18\x07 \x01(\x04H\x06\x88\x01\x01\x42\x19\n\x17_write_bytes_per_secondB\x18\n\x16_read_bytes_per_secondB\x0e\n\x0c_connectionsB\x08\n\x06_callsB\r\n\x0b_partitionsB\t\n\x07_groupsB\x0f\n\r_stored_bytes\"\x8a\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06tokens\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Token\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\"Z\n\x08NewToken\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\x12\x14\n\x0cscram_sha256\x18\x03 \x01(\x0c\x12\x14\n\x0cscram_sha512\x18\x04 \x01(\x0c\"\x9a\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\"\n\x06tokens\x18\x03 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\"2\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\"&\n\x10ListUsersRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"K\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.quipu.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x9a\x02\n\x10\x41lterUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x05grant\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06revoke\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12&\n\nadd_tokens\x18\x04 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x15\n\rrevoke_tokens\x18\x05 \x03(\t\x12\x16\n\x0e\x61\x64\x64_identities\x18\x06 \x03(\t\x12\x19\n\x11revoke_identities\x18\x07 \x03(\t\x12\x1e\n\x05quota\x18\x08 \x01(\x0b\x32\x0f.quipu.v1.Quota\x12%\n\x06routes\x18\t \x01(\x0e\x32\x15.quipu.v1.RouteAction\"G\n\x11\x41lterUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\x12\x0e\n\x06routes\x18\x03 \x03(\tJ\x04\x08\x02\x10\x03\"H\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x06routes\x18\x02 \x01(\x0e\x32\x15.quipu.v1.RouteAction\"$\n\x12\x44\x65leteUserResponse\x12\x0e\n\x06routes\x18\x01 \x03(\t*[\n\x0bRouteAction\x12\x1c\n\x18ROUTE_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13ROUTE_ACTION_UNBIND\x10\x01\x12\x15\n\x11ROUTE_ACTION_KEEP\x10\x02\x32\xd1\x02\n\x0bUserService\x12O\n\nCreateUser\x12\x1b.quipu.v1.CreateUserRequest\x1a\x1c.quipu.v1.CreateUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n\tListUsers\x12\x1a.quipu.v1.ListUsersRequest\x1a\x1b.quipu.v1.ListUsersResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12O\n\tAlterUser\x12\x1a.quipu.v1.AlterUserRequest\x1a\x1b.quipu.v1.AlterUserResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12O\n\nDeleteUser\x12\x1b.quipu.v1.DeleteUserRequest\x1a\x1c.quipu.v1.DeleteUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13quipu/v1/user.proto\x12\x08quipu.v1\x1a\x15quipu/v1/access.proto\"?\n\x05Grant\x12(\n\npermission\x18\x01 \x01(\x0e\x32\x14.quipu.v1.Permission\x12\x0c\n\x04name\x18\x02 \x01(\t\"S\n\x05Token\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\ncreated_ms\x18\x02 \x01(\x03\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\x12\x16\n\x0ehas_scram_keys\x18\x04 \x01(\x08\"\xc1\x02\n\x05Quota\x12#\n\x16write_bytes_per_second\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\"\n\x15read_bytes_per_second\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x18\n\x0b\x63onnections\x18\x03 \x01(\rH\x02\x88\x01\x01\x12\x12\n\x05\x63\x61lls\x18\x04 \x01(\rH\x03\x88\x01\x01\x12\x17\n\npartitions\x18\x05 \x01(\rH\x04\x88\x01\x01\x12\x13\n\x06groups\x18\x06 \x01(\rH\x05\x88\x01\x01\x12\x19\n\x0cstored_bytes\x18\x07 \x01(\x04H\x06\x88\x01\x01\x42\x19\n\x17_write_bytes_per_secondB\x18\n\x16_read_bytes_per_secondB\x0e\n\x0c_connectionsB\x08\n\x06_callsB\r\n\x0b_partitionsB\t\n\x07_groupsB\x0f\n\r_stored_bytes\"\xaf\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06tokens\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Token\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\x12#\n\nacl_grants\x18\x06 \x03(\x0b\x32\x0f.quipu.v1.Grant\"Z\n\x08NewToken\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\x12\x14\n\x0cscram_sha256\x18\x03 \x01(\x0c\x12\x14\n\x0cscram_sha512\x18\x04 \x01(\x0c\"\x9a\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x06grants\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\"\n\x06tokens\x18\x03 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x12\n\nidentities\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.quipu.v1.Quota\"2\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\"&\n\x10ListUsersRequest\x12\x12\n\npage_token\x18\x01 \x01(\t\"K\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.quipu.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\x9a\x02\n\x10\x41lterUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x05grant\x18\x02 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12\x1f\n\x06revoke\x18\x03 \x03(\x0b\x32\x0f.quipu.v1.Grant\x12&\n\nadd_tokens\x18\x04 \x03(\x0b\x32\x12.quipu.v1.NewToken\x12\x15\n\rrevoke_tokens\x18\x05 \x03(\t\x12\x16\n\x0e\x61\x64\x64_identities\x18\x06 \x03(\t\x12\x19\n\x11revoke_identities\x18\x07 \x03(\t\x12\x1e\n\x05quota\x18\x08 \x01(\x0b\x32\x0f.quipu.v1.Quota\x12%\n\x06routes\x18\t \x01(\x0e\x32\x15.quipu.v1.RouteAction\"G\n\x11\x41lterUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.quipu.v1.User\x12\x0e\n\x06routes\x18\x03 \x03(\tJ\x04\x08\x02\x10\x03\"H\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x06routes\x18\x02 \x01(\x0e\x32\x15.quipu.v1.RouteAction\"$\n\x12\x44\x65leteUserResponse\x12\x0e\n\x06routes\x18\x01 \x03(\t*[\n\x0bRouteAction\x12\x1c\n\x18ROUTE_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13ROUTE_ACTION_UNBIND\x10\x01\x12\x15\n\x11ROUTE_ACTION_KEEP\x10\x02\x32\xd1\x02\n\x0bUserService\x12O\n\nCreateUser\x12\x1b.quipu.v1.CreateUserRequest\x1a\x1c.quipu.v1.CreateUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x12O\n\tListUsers\x12\x1a.quipu.v1.ListUsersRequest\x1a\x1b.quipu.v1.ListUsersResponse\"\t\x90\x02\x01\x9a\xb7\x18\x02\x30\x01\x12O\n\tAlterUser\x12\x1a.quipu.v1.AlterUserRequest\x1a\x1b.quipu.v1.AlterUserResponse\"\t\x90\x02\x02\x9a\xb7\x18\x02(\x01\x12O\n\nDeleteUser\x12\x1b.quipu.v1.DeleteUserRequest\x1a\x1c.quipu.v1.DeleteUserResponse\"\x06\x9a\xb7\x18\x02(\x01\x42!\n\x0bio.quipu.v1P\x01Z\x10quipu/v1;quipuv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,8 +41,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERSERVICE'].methods_by_name['AlterUser']._serialized_options = b'\220\002\002\232\267\030\002(\001'
   _globals['_USERSERVICE'].methods_by_name['DeleteUser']._loaded_options = None
   _globals['_USERSERVICE'].methods_by_name['DeleteUser']._serialized_options = b'\232\267\030\002(\001'
-  _globals['_ROUTEACTION']._serialized_start=1559
-  _globals['_ROUTEACTION']._serialized_end=1650
+  _globals['_ROUTEACTION']._serialized_start=1596
+  _globals['_ROUTEACTION']._serialized_end=1687
   _globals['_GRANT']._serialized_start=56
   _globals['_GRANT']._serialized_end=119
   _globals['_TOKEN']._serialized_start=121
@@ -50,25 +50,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_QUOTA']._serialized_start=207
   _globals['_QUOTA']._serialized_end=528
   _globals['_USER']._serialized_start=531
-  _globals['_USER']._serialized_end=669
-  _globals['_NEWTOKEN']._serialized_start=671
-  _globals['_NEWTOKEN']._serialized_end=761
-  _globals['_CREATEUSERREQUEST']._serialized_start=764
-  _globals['_CREATEUSERREQUEST']._serialized_end=918
-  _globals['_CREATEUSERRESPONSE']._serialized_start=920
-  _globals['_CREATEUSERRESPONSE']._serialized_end=970
-  _globals['_LISTUSERSREQUEST']._serialized_start=972
-  _globals['_LISTUSERSREQUEST']._serialized_end=1010
-  _globals['_LISTUSERSRESPONSE']._serialized_start=1012
-  _globals['_LISTUSERSRESPONSE']._serialized_end=1087
-  _globals['_ALTERUSERREQUEST']._serialized_start=1090
-  _globals['_ALTERUSERREQUEST']._serialized_end=1372
-  _globals['_ALTERUSERRESPONSE']._serialized_start=1374
-  _globals['_ALTERUSERRESPONSE']._serialized_end=1445
-  _globals['_DELETEUSERREQUEST']._serialized_start=1447
-  _globals['_DELETEUSERREQUEST']._serialized_end=1519
-  _globals['_DELETEUSERRESPONSE']._serialized_start=1521
-  _globals['_DELETEUSERRESPONSE']._serialized_end=1557
-  _globals['_USERSERVICE']._serialized_start=1653
-  _globals['_USERSERVICE']._serialized_end=1990
+  _globals['_USER']._serialized_end=706
+  _globals['_NEWTOKEN']._serialized_start=708
+  _globals['_NEWTOKEN']._serialized_end=798
+  _globals['_CREATEUSERREQUEST']._serialized_start=801
+  _globals['_CREATEUSERREQUEST']._serialized_end=955
+  _globals['_CREATEUSERRESPONSE']._serialized_start=957
+  _globals['_CREATEUSERRESPONSE']._serialized_end=1007
+  _globals['_LISTUSERSREQUEST']._serialized_start=1009
+  _globals['_LISTUSERSREQUEST']._serialized_end=1047
+  _globals['_LISTUSERSRESPONSE']._serialized_start=1049
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1124
+  _globals['_ALTERUSERREQUEST']._serialized_start=1127
+  _globals['_ALTERUSERREQUEST']._serialized_end=1409
+  _globals['_ALTERUSERRESPONSE']._serialized_start=1411
+  _globals['_ALTERUSERRESPONSE']._serialized_end=1482
+  _globals['_DELETEUSERREQUEST']._serialized_start=1484
+  _globals['_DELETEUSERREQUEST']._serialized_end=1556
+  _globals['_DELETEUSERRESPONSE']._serialized_start=1558
+  _globals['_DELETEUSERRESPONSE']._serialized_end=1594
+  _globals['_USERSERVICE']._serialized_start=1690
+  _globals['_USERSERVICE']._serialized_end=2027
 # @@protoc_insertion_point(module_scope)

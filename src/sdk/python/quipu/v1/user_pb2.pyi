@@ -56,18 +56,20 @@ class Quota(_message.Message):
     def __init__(self, write_bytes_per_second: _Optional[int] = ..., read_bytes_per_second: _Optional[int] = ..., connections: _Optional[int] = ..., calls: _Optional[int] = ..., partitions: _Optional[int] = ..., groups: _Optional[int] = ..., stored_bytes: _Optional[int] = ...) -> None: ...
 
 class User(_message.Message):
-    __slots__ = ("name", "grants", "tokens", "identities", "quota")
+    __slots__ = ("name", "grants", "tokens", "identities", "quota", "acl_grants")
     NAME_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     IDENTITIES_FIELD_NUMBER: _ClassVar[int]
     QUOTA_FIELD_NUMBER: _ClassVar[int]
+    ACL_GRANTS_FIELD_NUMBER: _ClassVar[int]
     name: str
     grants: _containers.RepeatedCompositeFieldContainer[Grant]
     tokens: _containers.RepeatedCompositeFieldContainer[Token]
     identities: _containers.RepeatedScalarFieldContainer[str]
     quota: Quota
-    def __init__(self, name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[Token, _Mapping]]] = ..., identities: _Optional[_Iterable[str]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ...) -> None: ...
+    acl_grants: _containers.RepeatedCompositeFieldContainer[Grant]
+    def __init__(self, name: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[Token, _Mapping]]] = ..., identities: _Optional[_Iterable[str]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ..., acl_grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ...) -> None: ...
 
 class NewToken(_message.Message):
     __slots__ = ("sha256", "expires_ms", "scram_sha256", "scram_sha512")
