@@ -1,36 +1,126 @@
-// Calls of the HTTP API.
+// Calls of the HTTP API. Each has a time limit, and fails only with a `CallError`, unless its
+// caller aborts it.
 
-// An operator may look at a standby, although applications must not read from it.
-const headers = () => ({
-  'quipu-read-standby': 'on',
-  ...localStorage.token && { authorization: `Bearer ${localStorage.token}` },
-})
+/**
+ * A message of `proto/quipu/v1` in JSON.
+ * @typedef {Record<string, any>} Message
+ */
 
-// Returns the response, or throws its error. The error has the code of the API, for example
-// `not_found`.
-async function check(response) {
-  if (response.ok) return response
-  const { code = `status ${response.status}`, message = response.statusText } =
-    await response.json().catch(() => ({}))
-  throw Object.assign(new Error(message), { code })
+// The time that a node has for a call, unless the caller chooses another one.
+export const TIMEOUT_MS = 10_000
+// The page waits this much longer, because the node's own error says what it has waited for.
+const GRACE_MS = 2000
+const TEMPORARY = ['unavailable', 'deadline_exceeded', 'resource_exhausted', 'no_response']
+const UNCERTAIN = ['unavailable', 'deadline_exceeded', 'no_response', 'internal', 'unknown']
+
+export class CallError extends Error {
+  /**
+   * @param {string} code That of the API, such as `not_found`, or else `no_response`.
+   * @param {string} message
+   * @param {string} reason The `ErrorReason` of error.proto without its prefix, if there is one.
+   */
+  constructor(code, message, reason = '') {
+    super(message)
+    this.code = code
+    this.reason = reason
+  }
 }
 
-// Makes a unary call: `call('TopicService/DescribeTopic', { name: 'orders' })`.
-export async function call(method, request = {}) {
-  const response = await fetch(`/quipu.v1.${method}`, {
-    method: 'POST',
-    headers: { 'content-type': 'application/json', ...headers() },
-    body: JSON.stringify(request),
-  })
-  return (await check(response)).json()
+/** @type {(error: unknown, ...codes: string[]) => boolean} */
+export const hasCode = (error, ...codes) => error instanceof CallError && codes.includes(error.code)
+
+/** @type {(error: unknown) => string} */
+export const messageOf = error => error instanceof Error ? error.message : String(error)
+
+/**
+ * Returns true if a later attempt can succeed.
+ * @param {unknown} error
+ */
+export const isTemporary = error => hasCode(error, ...TEMPORARY)
+
+/**
+ * Returns true if a change may have been made despite its error.
+ * @param {unknown} error
+ */
+export const isUncertain = error => hasCode(error, ...UNCERTAIN)
+
+/** @param {Response} response */
+async function errorOf(response) {
+  const { code, message, details = [] } = await response.json().catch(() => ({}))
+  if (!code) {
+    // A proxy has answered in place of the node.
+    const text = `The response has the status ${response.status} ${response.statusText}`
+    const known = { 401: 'unauthenticated', 403: 'permission_denied' }[response.status]
+    return new CallError(known ?? (response.status >= 500 ? 'unavailable' : 'unknown'), text.trim())
+  }
+  const detail = details.find((/** @type {Message} */ { debug }) => debug?.reason)
+  return new CallError(code, message, detail?.debug.reason.replace('ERROR_REASON_', ''))
 }
 
-// Makes a call for each page of a list, and returns the items of all pages in the lists of the
-// first response.
-export async function callPages(method, request = {}) {
-  const response = await call(method, request)
+/** @param {Record<string, string>} headers */
+function withLogin(headers) {
+  // An operator may look at a standby, although applications must not read from it.
+  const all = new Headers({ 'quipu-read-standby': 'on', ...headers })
+  try {
+    if (localStorage.token) all.set('authorization', `Bearer ${localStorage.token}`)
+  } catch {
+    throw new CallError('unauthenticated', 'The token contains characters that no token has.')
+  }
+  return all
+}
+
+/**
+ * Sends a request with the user's token, and returns what `read` makes of a successful response.
+ * The time limit ends when `read` returns, so a stream is read afterwards, under `signal` alone.
+ * @template T
+ * @param {string} path
+ * @param {{method?: string, headers?: Record<string, string>, body?: BodyInit,
+ *   signal?: AbortSignal, timeoutMs?: number}} options
+ * @param {(response: Response) => T | Promise<T>} read
+ * @returns {Promise<T>}
+ */
+export async function request(path, options, read) {
+  const { headers = {}, signal, timeoutMs = TIMEOUT_MS, ...rest } = options
+  const limit = new AbortController()
+  const timer = setTimeout(() => limit.abort(), timeoutMs + GRACE_MS)
+  try {
+    const response = await fetch(path, {
+      ...rest,
+      headers: withLogin(headers),
+      signal: signal ? AbortSignal.any([signal, limit.signal]) : limit.signal,
+    })
+    if (!response.ok) throw await errorOf(response)
+    return await read(response)
+  } catch (error) {
+    if (error instanceof CallError || signal?.aborted) throw error
+    throw new CallError('no_response', 'This node does not answer.')
+  } finally {
+    clearTimeout(timer)
+  }
+}
+
+/**
+ * Makes a unary call: `call('TopicService/DescribeTopic', { name: 'orders' })`.
+ * @param {string} method
+ * @param {Message} message
+ * @param {{signal?: AbortSignal, timeoutMs?: number}} options
+ * @returns {Promise<Message>}
+ */
+export function call(method, message = {}, { signal, timeoutMs = TIMEOUT_MS } = {}) {
+  const headers = { 'content-type': 'application/json', 'connect-timeout-ms': `${timeoutMs}` }
+  const options = { method: 'POST', headers, body: JSON.stringify(message), signal, timeoutMs }
+  return request(`/quipu.v1.${method}`, options, response => response.json())
+}
+
+/**
+ * Makes a call for each page of a list, and returns the items of all pages in the lists of the
+ * first response.
+ * @type {typeof call}
+ */
+export async function callPages(method, message = {}, options = {}) {
+  const response = await call(method, message, options)
   for (let token = response.next_page_token; token;) {
-    const page = await call(method, { ...request, page_token: token })
+    const page = await call(method, { ...message, page_token: token }, options)
     for (const [name, value] of Object.entries(page)) {
       if (Array.isArray(value)) response[name].push(...value)
     }
@@ -43,18 +133,14 @@ const topicPath = (topic, parameters) =>
   `/topics/${encodeURIComponent(topic)}?${new URLSearchParams(parameters)}`
 
 // Stores a record. `parameters` is a list of pairs, because headers can be repeated.
-export async function produce(topic, parameters, value) {
-  const response = await fetch(topicPath(topic, parameters),
-    { method: 'POST', headers: headers(), body: value })
-  return (await check(response)).json()
-}
+export const produce = (topic, parameters, body) =>
+  request(topicPath(topic, parameters), { method: 'POST', body }, response => response.json())
 
 // Reads the lines of a topic: records, and the positions to continue at. Yields lists of lines that
 // arrive together.
-export async function* readLines(topic, parameters, signal, moreHeaders = {}) {
-  const options = { headers: { ...headers(), ...moreHeaders }, signal }
-  const response = await check(await fetch(topicPath(topic, parameters), options))
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
+export async function* readLines(topic, parameters, signal, headers = {}) {
+  const body = await request(topicPath(topic, parameters), { headers, signal }, ({ body }) => body)
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader()
   for (let incomplete = ''; ;) {
     const { value, done } = await reader.read()
     if (done) return

@@ -1,5 +1,6 @@
 // The page: finds the screen for the address, and draws it every two seconds.
 
+import { identify } from './access.js'
 import { address, placeOf } from './address.js'
 import { call } from './calls.js'
 import { clients } from './clients.js'
@@ -168,6 +169,7 @@ async function refresh() {
   try {
     page.cluster = await call('ClusterService/DescribeCluster')
     isAnswering = true
+    await identify()
     await measure(page.cluster.nodes)
     await draw()
   } catch (error) {

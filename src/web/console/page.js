@@ -1,17 +1,20 @@
 // The state that all screens share.
 
 export const page = {
-  // The last response of DescribeCluster.
+  /** @type {any} The last response of DescribeCluster. */
   cluster: null,
   // The text in the field that finds topics and groups.
   search: '',
-  // The row that is open.
+  /** @type {any} The row that is open. */
   picked: null,
   // Draws the current screen again. `console.js` sets it.
   draw: () => {},
 }
 
-// Returns the attributes of a row that opens something, by mouse and by keyboard.
+/**
+ * Returns the attributes of a row that opens something, by mouse and by keyboard.
+ * @type {(isOpen: boolean, open: () => void) => Record<string, unknown>}
+ */
 export const opens = (isOpen, open) => ({
   tabindex: 0,
   'aria-selected': `${isOpen}`,

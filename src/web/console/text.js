@@ -1,6 +1,7 @@
 // Numbers, times, sizes and commands as people read them.
 
 // The API leaves out a number that is unknown, for example while a partition has no leader.
+/** @param {number} [number] */
 export const count = number => number === undefined ? '–' : Math.round(number).toLocaleString('en')
 export const short = new Intl.NumberFormat('en', { notation: 'compact' }).format
 export const some = (number, thing) => `${count(number)} ${thing}${number === 1 ? '' : 's'}`
@@ -26,6 +27,7 @@ function quote(text) {
 
 // Returns a command for a shell. An option without a value is left out, and one with `true` is a
 // flag. A value that begins with a dash is joined to its option, or else follows `--`.
+/** @type {(program: string, operands?: any[], options?: Record<string, unknown>) => string} */
 export function shellCommand(program, operands = [], options = {}) {
   const hasDash = value => `${value}`.startsWith('-')
   const option = ([name, value]) =>
@@ -59,6 +61,7 @@ export const minute =
 const CLOCK = { hour: '2-digit', minute: '2-digit', second: '2-digit', timeZoneName: 'short' }
 
 // Returns a time in the zone of the browser, with its date if that is not today.
+/** @type {(at: number | string, digits?: 1 | 2 | 3) => string} */
 export function time(at, digits = undefined) {
   const text = new Date(at).toLocaleTimeString('en-GB',
     digits ? { ...CLOCK, fractionalSecondDigits: digits } : CLOCK)
