@@ -9,7 +9,7 @@ use quipu::tls::TlsConfig;
 use quipu_testing::queues::create_group_of;
 use quipu_testing::tls::{self, admin_token, files, is_required};
 use quipu_testing::transactions::records;
-use quipu_testing::{Addresses, Cluster, Node, temp_dir};
+use quipu_testing::{Addresses, Cluster, Node, program, temp_dir};
 use tokio::process::Command;
 
 use crate::programs::{expect_success, shell};
@@ -17,30 +17,46 @@ use crate::programs::{expect_success, shell};
 /// Each step of a script has its own time limit, so this one is only for a browser that hangs.
 const TIMEOUT: Duration = Duration::from_mins(15);
 
-/// Runs a script of `console/` with the address of a node and a token. Fails if the script does.
-async fn run(script: &str, node: &str, token: &str) {
-    run_with_peer(script, node, "", token).await;
+/// Runs a script of `console/` with the variables that `browser.js` describes. Fails if the script
+/// does.
+async fn run(script: &str, nodes: &[&Node], tls: &TlsConfig) {
+    run_with(script, nodes, tls, &[]).await;
 }
 
-/// Like [`run`], with the address of a node of a second cluster.
-async fn run_with_peer(script: &str, node: &str, peer: &str, token: &str) {
+/// Like [`run`], with further variables.
+async fn run_with(script: &str, nodes: &[&Node], tls: &TlsConfig, more: &[(&str, String)]) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/console").join(script);
-    let variables = [("NODE", node), ("PEER", peer), ("TOKEN", token)];
-    let prepare = |shell: &mut Command| _ = shell.arg(path).envs(variables);
+    let (scheme, token) = match tls.dir {
+        Some(_) => ("https", admin_token(tls).reveal().to_owned()),
+        None => ("http", String::new()),
+    };
+    let urls = nodes.iter().map(|node| format!("{scheme}://{}", node.addresses.clients));
+    let pids = nodes.iter().map(|node| node.process().0.id().to_string());
+    let prepare = |shell: &mut Command| {
+        shell.arg(path).envs(more.iter().cloned());
+        shell.env("NODES", Vec::from_iter(urls).join(" ")).env("TOKEN", token);
+        shell.env("PIDS", Vec::from_iter(pids).join(" ")).env("PROGRAM", program());
+    };
     expect_success(script, &shell("console", r#"node "$1""#, TIMEOUT, prepare).await);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn people_do_their_work_in_the_console() {
-    let mut nodes = Cluster::new(3);
+/// Starts a cluster with users, and runs scripts on it, one after the other.
+async fn run_on_cluster(node_count: u64, scripts: &[&str]) {
+    let mut nodes = Cluster::new(node_count);
     let tls = files(nodes.root(), "tls");
     for node in nodes.iter_mut() {
         node.set_tls(&tls);
         node.start();
     }
     nodes.iter_mut().for_each(Node::wait_until_ready);
-    let address = format!("https://{}", nodes.servers()[0]);
-    run("console.js", &address, admin_token(&tls).reveal()).await;
+    for script in scripts {
+        run(script, &Vec::from_iter(nodes.iter()), &tls).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn people_do_their_work_in_the_console() {
+    run_on_cluster(3, &["console.js"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,8 +74,8 @@ async fn an_operator_switches_over_and_fails_over_in_the_console() {
     clusters[0].create_topic(1, 1).await;
     create_group_of(&client, "billing", &["orders"]).await;
     client.call(records("orders", Some(0), &["copied-record".to_owned()])).await.unwrap();
-    let [hq, dr] = servers.map(|server| format!("https://{server}"));
-    run_with_peer("standby.js", &dr, &hq, admin_token(&tls::of_nodes()).reveal()).await;
+    let nodes = Vec::from_iter(clusters.iter().flat_map(Cluster::iter));
+    run("standby.js", &nodes, &tls::of_nodes()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,10 +90,9 @@ async fn another_website_can_neither_read_nor_change_anything() {
     };
     let tls = files(root.path(), "tls");
     let node = start("with-users", &tls);
-    let address = format!("https://{}", node.addresses.clients);
-    run("website.js", &address, admin_token(&tls).reveal()).await;
+    run("website.js", &[&node], &tls).await;
     if !is_required() {
         let node = start("without-users", &TlsConfig::default());
-        run("website.js", &format!("http://{}", node.addresses.clients), "").await;
+        run("website.js", &[&node], &TlsConfig::default()).await;
     }
 }

@@ -7,7 +7,8 @@ const { createHash } = require('node:crypto')
 const fs = require('node:fs')
 const { chromium } = require('playwright-core')
 
-const { NODE, TOKEN } = process.env
+const { NODES, TOKEN } = process.env
+const [NODE] = NODES.split(' ')
 const bucket = fs.mkdtempSync('bucket-')
 const PHONE = { width: 390, height: 800 }
 const DESKTOP = { width: 1280, height: 800 }

@@ -3,7 +3,8 @@
 const assert = require('node:assert/strict')
 const { chromium } = require('playwright-core')
 
-const { NODE, PEER, TOKEN } = process.env
+const { NODES, TOKEN } = process.env
+const [PEER, NODE] = NODES.split(' ')
 
 async function main() {
   const browser = await chromium.launch({

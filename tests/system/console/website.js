@@ -8,7 +8,7 @@ const assert = require('node:assert/strict')
 const http = require('node:http')
 const { chromium } = require('playwright-core')
 
-const { NODE, TOKEN } = process.env
+const { NODES: NODE, TOKEN } = process.env
 const OWN_NAME = 'website.example'
 const ARGUMENTS = ['--disable-background-networking',
   `--host-resolver-rules=MAP ${OWN_NAME} 127.0.0.1`,
