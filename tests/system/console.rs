@@ -36,6 +36,7 @@ async fn run_with(script: &str, nodes: &[&Node], tls: &TlsConfig, more: &[(&str,
         shell.arg(path).envs(more.iter().cloned());
         shell.env("NODES", Vec::from_iter(urls).join(" ")).env("TOKEN", token);
         shell.env("PIDS", Vec::from_iter(pids).join(" ")).env("PROGRAM", program());
+        shell.env("CA", tls.dir.as_ref().map_or_default(|dir| dir.join("ca.crt")));
     };
     expect_success(script, &shell("console", r#"node "$1""#, TIMEOUT, prepare).await);
 }

@@ -4,7 +4,7 @@
 //
 // * NODES has the address of each node, and PIDS the id of its process, separated by spaces.
 // * TOKEN is that of the administrator, or empty for nodes without TLS.
-// * PROGRAM is the path of `quipu`.
+// * PROGRAM is the path of `quipu`, and CA that of the certificate with which it trusts the nodes.
 //
 // If SCREENSHOTS names a directory, a test that fails saves a picture of its page there.
 
