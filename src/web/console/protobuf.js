@@ -10,6 +10,7 @@ const WIRE_TYPES = { VARINT: 0n, FIXED64: 1n, BYTES: 2n, FIXED32: 5n }
 class Malformed extends Error {}
 
 class Reader {
+  /** @param {Uint8Array} bytes */
   constructor(bytes) {
     this.bytes = bytes
     this.position = 0
@@ -19,6 +20,7 @@ class Reader {
     return this.bytes.length - this.position
   }
 
+  /** @param {number} length */
   take(length) {
     if (length > this.left) throw new Malformed()
     this.position += length
@@ -36,9 +38,10 @@ class Reader {
   }
 }
 
-export const hex = bytes => Array.from(bytes, byte => byte.toString(16).padStart(2, '0')).join('')
-
-// Returns bytes as text, or null if they are not UTF-8.
+/**
+ * Returns bytes as text, or null if they are not UTF-8.
+ * @param {Uint8Array} bytes
+ */
 export function utf8(bytes) {
   try {
     return new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(bytes)
@@ -47,16 +50,20 @@ export function utf8(bytes) {
   }
 }
 
-// Returns the lines of a message and the id of its schema, or null if the bytes are no message.
+/**
+ * Returns the text of a message, or null if the bytes are no message.
+ * @param {Uint8Array} bytes
+ */
 export function decodeRaw(bytes) {
   return orNull(() => {
     const reader = new Reader(bytes)
     // No message begins with a zero byte, because fields are numbered from 1.
-    const schemaId = bytes[0] === 0 ? readConfluentHeader(reader) : undefined
-    return { schemaId, lines: readMessage(reader, 0) }
+    if (bytes[0] === 0) skipConfluentHeader(reader)
+    return readMessage(reader, 0).join('\n')
   })
 }
 
+/** @type {<T>(read: () => T) => T | null} */
 function orNull(read) {
   try {
     return read()
@@ -66,16 +73,19 @@ function orNull(read) {
   }
 }
 
-// Returns the id of the schema. Confluent's serializers write a zero byte, the id, and a list of
-// indexes that select a message in the schema. The length of the list is a zigzag varint.
-function readConfluentHeader(reader) {
-  const schemaId = reader.take(5).reduce((id, byte) => id * 256 + byte, 0)
+/**
+ * Confluent's serializers write a zero byte, the id of the schema, and a list of indexes that
+ * select a message in the schema. The length of the list is a zigzag varint.
+ * @param {Reader} reader
+ */
+function skipConfluentHeader(reader) {
+  reader.take(5)
   const length = reader.varint()
   if (length % 2n === 1n) throw new Malformed()
   for (let n = 0n; n < length / 2n; n++) reader.varint()
-  return schemaId
 }
 
+/** @type {(reader: Reader, depth: number) => string[]} */
 function readMessage(reader, depth) {
   const fields = []
   do {
@@ -84,34 +94,40 @@ function readMessage(reader, depth) {
   return fields.flat()
 }
 
+/** @type {(reader: Reader, depth: number) => string[]} */
 function readField(reader, depth) {
   const tag = reader.varint()
   const number = tag >> 3n
   if (number === 0n || number > FIELD_NUMBER_MAX) throw new Malformed()
   switch (tag & 7n) {
     case WIRE_TYPES.VARINT: return [`${number}: ${reader.varint()}`]
-    case WIRE_TYPES.FIXED64: return [`${number}: 0x${hex(reader.take(8).toReversed())}`]
-    case WIRE_TYPES.FIXED32: return [`${number}: 0x${hex(reader.take(4).toReversed())}`]
+    case WIRE_TYPES.FIXED64: return [`${number}: 0x${reader.take(8).toReversed().toHex()}`]
+    case WIRE_TYPES.FIXED32: return [`${number}: 0x${reader.take(4).toReversed().toHex()}`]
     case WIRE_TYPES.BYTES: return showBytes(number, reader.take(Number(reader.varint())), depth)
     default: throw new Malformed()
   }
 }
 
-// Returns the lines of a field that is a string, a message or bytes.
+/**
+ * Returns the lines of a field that is a string, a message or bytes.
+ * @type {(number: bigint, bytes: Uint8Array, depth: number) => string[]}
+ */
 function showBytes(number, bytes, depth) {
   const text = utf8(bytes)
   // Unlike protoc, prefer text: many short words, such as "hi", are also valid messages.
-  const isPlain = text !== null && !/[\0-\x1f]/.test(text)
+  const isPlain = text !== null && !/\p{Cc}/u.test(text)
   if (!isPlain && depth < DEPTH_MAX) {
     const lines = orNull(() => readMessage(new Reader(bytes), depth + 1))
     if (lines) return [`${number} {`, ...lines.map(line => `  ${line}`), '}']
   }
   const escaped = text === null
     ? Array.from(bytes, byte => String.fromCharCode(byte)).join('').replace(/[^ -~]|["\\]/g, escape)
-    : text.replace(/[\0-\x1f\x7f"\\]/g, escape)
+    : text.replace(/[\p{Cc}"\\]/gu, escape)
   return [`${number}: "${escaped}"`]
 }
 
+/** @type {Record<string, string>} */
 const ESCAPES = { '\n': '\\n', '\r': '\\r', '\t': '\\t', '"': '\\"', '\\': '\\\\' }
+/** @param {string} character */
 const escape = character =>
   ESCAPES[character] ?? `\\${character.charCodeAt(0).toString(8).padStart(3, '0')}`
