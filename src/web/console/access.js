@@ -9,11 +9,14 @@ import { page } from './page.js'
 
 /**
  * @import {Message} from './calls.js'
- * @typedef {'read' | 'write' | 'manage' | 'create' | 'group' | 'monitor' | 'admin'} Permission
+ * @typedef {'read' | 'write' | 'manage' | 'create' | 'group' | 'describe' | 'monitor' | 'admin'}
+ *   Permission
  * @typedef {{permission: string, name: string}} Grant
  */
 
 const EVERYTHING = [{ permission: 'PERMISSION_ADMIN', name: '' }]
+/** @type {Permission[]} */
+const USES = ['read', 'write', 'create']
 
 export const user = {
   /** @type {string | undefined} Empty in a cluster without users. */
@@ -70,6 +73,16 @@ export const mayChange = (permission, name) => !page.cluster?.is_standby && may(
 export const mayReadThrough = ({ name, topics, own_topics = [] }) => may('group', name)
   && topics.every((/** @type {string} */ topic) =>
     may('read', own_topics.includes(topic) ? name : topic))
+
+/**
+ * Returns true if the user may open the screen of a group. Lists also contain the groups that read
+ * the user's topics.
+ * @param {Message} group
+ */
+export const maySee = ({ name, topics }) => may('monitor') || may('group', name)
+  || may('describe', name)
+  // Those who use the topic of a queue see the queue.
+  || (topics.includes(name) && USES.some(permission => may(permission, name)))
 
 /** Asks the cluster who the user is, and what the user may do. */
 export async function identify() {

@@ -128,24 +128,3 @@ export async function callPages(method, message = {}, options = {}) {
   }
   return response
 }
-
-const topicPath = (topic, parameters) =>
-  `/topics/${encodeURIComponent(topic)}?${new URLSearchParams(parameters)}`
-
-// Stores a record. `parameters` is a list of pairs, because headers can be repeated.
-export const produce = (topic, parameters, body) =>
-  request(topicPath(topic, parameters), { method: 'POST', body }, response => response.json())
-
-// Reads the lines of a topic: records, and the positions to continue at. Yields lists of lines that
-// arrive together.
-export async function* readLines(topic, parameters, signal, headers = {}) {
-  const body = await request(topicPath(topic, parameters), { headers, signal }, ({ body }) => body)
-  const reader = body.pipeThrough(new TextDecoderStream()).getReader()
-  for (let incomplete = ''; ;) {
-    const { value, done } = await reader.read()
-    if (done) return
-    const lines = (incomplete + value).split('\n')
-    incomplete = lines.pop()
-    yield lines.map(line => JSON.parse(line))
-  }
-}

@@ -1,12 +1,11 @@
 // The screen of the clients that are connected to the nodes.
 
 import { call } from './calls.js'
-import { h, table, time } from './elements.js'
+import { h, longTable, time } from './elements.js'
 import { page } from './page.js'
-import { count, some } from './text.js'
+import { some } from './text.js'
 
-const SHOWN_MAX = 500
-const PROTOCOLS = { grpc: 'gRPC', kafka: 'Kafka', http: 'HTTP' }
+const PROTOCOLS = { grpc: 'gRPC', kafka: 'Kafka', amqp: 'AMQP', http: 'HTTP' }
 const COLUMNS = [['Address', 'm b'], ['Protocol'], ['User', 'b'], ['Client id', 'w m'],
   ['Node', 'n x'], ['Connected since', 'n x']]
 
@@ -34,8 +33,6 @@ export async function clients() {
     h('input', { type: 'search', placeholder: label, 'aria-label': label, oninput }),
     silent_node_ids.map(id =>
       h('div.note', {}, `Node ${id} does not answer, so the list lacks its clients.`)),
-    table(COLUMNS, found.slice(0, SHOWN_MAX).map(row), 'No client was found.'),
-    found.length > SHOWN_MAX
-      && h('p.dim', {}, `The table shows ${SHOWN_MAX} of ${count(found.length)} connections.`),
+    longTable(COLUMNS, found, row, 'No client was found.', 'The field above finds the others.'),
   ]
 }

@@ -1,210 +1,226 @@
-// The page: finds the screen for the address, and draws it every two seconds.
+// The page: draws the screen for the address every two seconds, and says when it cannot.
+//
+// The questions to the node run side by side, so that a slow screen delays neither the verdict nor
+// the notice that the node is silent.
 
-import { identify } from './access.js'
+import { identify, may, user } from './access.js'
 import { address, placeOf } from './address.js'
-import { call } from './calls.js'
+import { call, hasCode, isTemporary, messageOf } from './calls.js'
 import { clients } from './clients.js'
-import { cluster, isHealthy } from './cluster.js'
-import { button, h, morph, withCommands } from './elements.js'
+import { cluster } from './cluster.js'
+import { h, morph, time, withCommands } from './elements.js'
 import { exchange, exchanges } from './exchanges.js'
+import { REQUIRED, header, navigation } from './frame.js'
 import { group, groups, queues } from './groups.js'
-import { bareToken, reportAt } from './input.js'
 import { links } from './links.js'
+import { isSignedIn, signIn } from './login.js'
 import { measure } from './metrics.js'
 import { page } from './page.js'
 import { standby } from './standby.js'
-import { count } from './text.js'
+import { capitalized } from './text.js'
 import { topic } from './topic.js'
 import { topics } from './topics.js'
 import { trace } from './trace.js'
 import { users } from './users.js'
+import { diagnose } from './verdict.js'
 
 const REFRESH_MS = 2000
+// DescribeCluster waits for no other node, so this is a long time for it.
+const SILENT_MS = 3000
+// A screen that is older than this says so.
+const STALE_MS = 8000
+// The previous screen stays for this time, so that a quick change does not flicker.
+const LOADING_MS = 300
+const IDENTIFY_MS = 10_000
+/** @type {Record<string, (...names: any[]) => Promise<unknown>>} */
 const SCREENS = {
   cluster, topics, topic, trace, groups, group, queues, queue: group, exchanges, exchange, clients,
   standby, links, users,
 }
-// The screens of each link in the navigation.
-const SECTIONS = {
-  cluster: ['cluster'],
-  topics: ['topics', 'topic', 'trace'],
-  groups: ['groups', 'group'],
-  queues: ['queues', 'queue'],
-  exchanges: ['exchanges', 'exchange'],
-  clients: ['clients'],
-  standby: ['standby'],
-  links: ['links'],
-  users: ['users'],
-}
 
-// False while the last call to the node has failed.
-let isAnswering = true
-// The address of the current screen if the user may not see it. Repeated calls would fill the
-// audit log with refusals.
-let refused = null
-// The numbers of the last drawing that has started, and of the last one that was shown.
+/**
+ * The screen that the page shows: its address, the time of its data, and the error of a later
+ * drawing.
+ * @type {{hash: string, readMs: number, error?: string} | null}
+ */
+let shown = null
+// The numbers of the last drawing that has started, and of the last one that has ended.
 let started = 0
-let shown = 0
+let ended = 0
+// The address and the permissions with which the node has refused a screen. Repeated calls would
+// fill the audit log with refusals.
+let refused = ''
+let isSigningIn = false
+let identifiedMs = 0
+let timer = 0
+
+/**
+ * Returns a function that runs a task, or else joins the run that is in progress.
+ * @param {() => Promise<unknown>} task
+ */
+function single(task) {
+  /** @type {Promise<unknown> | null} */
+  let running = null
+  return () => running ??= task().finally(() => { running = null })
+}
 
 function currentScreen() {
   const { screen, names } = address()
   return { screen: Object.hasOwn(SCREENS, screen) ? screen : 'cluster', names }
 }
 
+/** @param {string} message */
+const failure = message => h('div.note.bad', { role: 'alert' }, withCommands(message))
+
+async function currentContent() {
+  // Without a majority of the nodes, the user may stay unknown. The screens must work even then.
+  if (!user.grants && page.cluster.metadata_leader_id) await updateUser()
+  const { screen, names } = currentScreen()
+  const required = REQUIRED[screen]
+  if (required && !may(required)) {
+    return [h('h1', {}, capitalized(screen)),
+      h('p.dim', {}, withCommands(`This page needs the permission \`--${required}\`.`))]
+  }
+  return SCREENS[screen]?.(...names)
+}
+
 async function draw() {
   const { hash } = location
-  if (!page.cluster || hash === refused) return
-  const { screen, names } = currentScreen()
-  const number = ++started
-  let content
-  let isRefused = false
+  const attempt = () => JSON.stringify([hash, user.grants])
+  if (!page.cluster || isSigningIn || attempt() === refused) return
+  const number = ++started, readMs = Date.now()
+  let content, error
   try {
     // An address like `#orders/0@500` is short for that of the record.
-    const place = placeOf(decodeURIComponent(hash.slice(1)))
+    const { screen, names } = address()
+    const place = placeOf([screen, ...names].join('/'))
     if (place) return location.replace(place)
-    content = await SCREENS[screen](...names)
-  } catch (error) {
-    isRefused = error.code === 'permission_denied'
-    content = error.code === 'unauthenticated' ? signIn(error) : failure(error.message)
+    content = await currentContent()
+  } catch (thrown) {
+    error = thrown
   }
-  // Meanwhile, the user may have gone to another screen, or a later drawing may have finished.
-  if (hash !== location.hash || number < shown) return
-  shown = number
-  show(content)
-  if (isRefused) refused = hash
+  // Meanwhile, the user may have gone to another screen, or a later drawing may have ended.
+  if (hash !== location.hash || number < ended || isSigningIn) return
+  ended = number
+  if (hasCode(error, 'unauthenticated')) return askForLogin(messageOf(error))
+  refused = hasCode(error, 'permission_denied') ? attempt() : ''
+  if (!error) {
+    shown = { hash, readMs }
+    show(hash, content)
+  } else if (isTemporary(error) && shown?.hash === hash) {
+    shown.error = messageOf(error)
+    drawFrame()
+  } else {
+    shown = null
+    show(hash, failure(messageOf(error)))
+  }
 }
 page.draw = draw
 
-const failure = message => h('div.note.bad', { role: 'alert' }, withCommands(message))
+/**
+ * The fields of one screen must not keep what was typed on another one, so each has its own key.
+ * @type {(key: string | undefined, content: unknown) => void}
+ */
+function show(key, content) {
+  const isStandby = page.cluster?.is_standby && currentScreen().screen !== 'standby'
+  const note = isStandby && h('div.note', {},
+    'This cluster is a standby. It shows what it has copied, and refuses changes.')
+  morph(document.querySelector('main'),
+    h('main', { 'data-key': key }, [note, content].flat(Infinity).filter(Boolean)))
+  drawFrame()
+}
 
-function show(content) {
-  refused = null
+function showLoading() {
+  const isCurrent = document.querySelector('main')?.dataset.key === location.hash
+  if (isCurrent || isSigningIn) return
+  shown = null
+  show(undefined, h('p.dim', { role: 'status' }, 'Loading…'))
+}
+
+/** Returns the reason why the page may be outdated, or the empty text. */
+function delay() {
+  if (isSigningIn) return ''
+  const isSlow = shown && Date.now() - shown.readMs > STALE_MS
+  return page.silence || shown?.error || (isSlow ? 'The cluster answers slowly.' : '')
+}
+
+function drawFrame() {
   const { screen, names } = currentScreen()
-  document.title = [names[0] ?? screen[0].toUpperCase() + screen.slice(1), 'Quipu'].join(' · ')
-  morph(document.body, h('body', {},
-    h('header', {}, logo(), h('b', {}, 'Quipu'), h('code.x', {}, location.host),
-      h('form', { onsubmit: jump }, h('input', {
-        type: 'search',
-        placeholder: 'Find a name, or orders/0@500',
-        'aria-label': 'Find a name, or go to a record',
-        oninput: find,
-      })),
-      localStorage.token !== undefined && button('Sign out', signOut)),
-    h('nav', {}, Object.entries(SECTIONS).map(([name, screens]) => h('a', {
-      href: `#${name}`, 'aria-current': screens.includes(screen) && 'page',
-    }, name[0].toUpperCase() + name.slice(1), badge(name)))),
-    // The fields of one screen must not keep what was typed on another one.
-    h('main', { 'data-key': location.hash },
-      [standbyNote(screen), content].flat(Infinity).filter(Boolean))))
+  const reason = delay()
+  document.title = `${names[0] ?? capitalized(screen)} · Quipu`
+  document.body.classList.toggle('stale', Boolean(reason && shown))
+  morph(document.querySelector('header'), header())
+  morph(document.querySelector('nav'), isSigningIn ? h('nav') : navigation(screen))
+  morph(document.querySelector('aside'), h('aside', { role: 'status' }, reason && [
+    h('b', {}, withCommands(capitalized(reason).replace(/\.?$/, '.'))),
+    shown && [' The page shows the state of ', time(shown.readMs), '.'],
+    ' It keeps trying.',
+  ]))
 }
 
-const standbyNote = screen => page.cluster?.is_standby && screen !== 'standby' &&
-  h('div.note', {}, 'This cluster is a standby. It shows what it has copied, and refuses changes.')
-
-const logo =  () => h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' },
-  h('path', { d: 'M1 3c4 2 10 2 14 0M4 4.5V14M8 5v7M12 4.5V13' }))
-
-// Returns what the navigation says about a section.
-function badge(section) {
-  if (!page.cluster) return h('small')
-  if (section === 'cluster') {
-    const isGood = isAnswering && isHealthy(page.cluster)
-    return h(isGood ? 'small.ok' : 'small.bad',
-      { title: isGood ? 'healthy' : 'needs attention' }, '●')
-  }
-  const { topic_count } = page.cluster
-  return h('small.x', {}, section === 'topics' && topic_count > 0 && count(topic_count))
+/**
+ * Stops all calls, which would be reported as those of a client that lacks a token.
+ * @param {string} [refusal]
+ */
+function askForLogin(refusal) {
+  isSigningIn = true
+  page.cluster = null
+  show('login', signIn(refusal))
 }
 
-function find({ target }) {
-  page.search = target.value
-  const lists = ['topics', 'groups', 'queues', 'exchanges']
-  if (!lists.includes(address().screen)) location.hash = 'topics'
-  draw()
-}
+const updateUser = single(async () => {
+  await identify()
+  identifiedMs = Date.now()
+})
 
-// Goes to the record that the search field names.
-function jump(event) {
-  event.preventDefault()
-  reportAt(event.target.elements[0], () => {
-    const place = placeOf(page.search)
-    if (!place) return
-    page.search = ''
-    event.target.reset()
-    location.hash = place
-  })
-}
+const updateVerdict = single(async () => {
+  const before = document.querySelector('nav small')?.className
+  await diagnose()
+  drawFrame()
+  if (document.querySelector('nav small')?.className !== before) draw()
+})
 
-function signIn({ message } = {}) {
-  const onsubmit = event => {
-    event.preventDefault()
-    localStorage.token = bareToken(new FormData(event.target).get('token'))
-    refresh()
-  }
-  return h('form', { onsubmit }, h('h1', {}, 'Sign in'),
-    h('label', {}, 'Your token',
-      h('input', { name: 'token', type: 'password', autocomplete: 'current-password' })),
-    h('p.dim', {}, message),
-    h('p.dim', {}, 'Use a token of quipu user create, or of your OpenID Connect issuer. ' +
-      'Leave the field empty if you log in with a client certificate, ' +
-      'or through a proxy that adds your token.'),
-    h('button.go', {}, 'Sign in'))
-}
+const updateScreen = single(async () => {
+  await measure(page.cluster.nodes)
+  await draw()
+})
 
-// Forgets the token. The reload also discards all that the page has read with it.
-function signOut() {
-  localStorage.removeItem('token')
-  location.reload()
-}
-
-let timer
-
-// Reads the state of the cluster, and draws the screen. Repeats this while somebody sees the page.
-async function refresh() {
-  clearTimeout(timer)
-  if (document.hidden) return
-  // Nodes with TLS need a token. A call without one would be reported as that of a client that
-  // lacks it.
-  if (location.protocol === 'https:' && localStorage.token === undefined) return show(signIn())
+const updateCluster = single(async () => {
   try {
-    page.cluster = await call('ClusterService/DescribeCluster')
-    isAnswering = true
-    await identify()
-    await measure(page.cluster.nodes)
-    await draw()
+    const described = await call('ClusterService/DescribeCluster', {}, { timeoutMs: SILENT_MS })
+    if (isSigningIn) return
+    page.cluster = described
+    page.silence = ''
   } catch (error) {
-    // Further calls without a valid token would be reported as those of a client that needs one.
-    if (error.code === 'unauthenticated') return show(signIn(error))
-    isAnswering = false
-    show(failure(error.code ? error.message : 'This node does not answer. The page tries again.'))
+    if (hasCode(error, 'unauthenticated')) return askForLogin(messageOf(error))
+    page.silence = messageOf(error)
+    return drawFrame()
   }
-  clearTimeout(timer)
-  timer = setTimeout(refresh, REFRESH_MS)
-}
+  // After a failure, the known permissions stay. A screen that lacks them reports the error.
+  if (Date.now() - identifiedMs > IDENTIFY_MS) updateUser().catch(() => {})
+  updateVerdict()
+  updateScreen()
+})
 
-function pressKey(event) {
-  if (event.target.matches('input, select, textarea') ||
-    event.ctrlKey || event.metaKey || event.altKey) return
-  if (event.key === 'Enter') return event.target.closest('tr[tabindex]')?.click()
-  const rows = [...document.querySelectorAll('main tbody [tabindex], main tbody td:first-child a')]
-  const at = rows.indexOf(document.activeElement)
-  const search = document.querySelector('main input[type=search]') ??
-    document.querySelector('header input')
-  const next = { j: rows[at + 1], k: rows[at - 1], '/': search }[event.key]
-  if (next) {
-    event.preventDefault()
-    next.focus()
-  }
+/** Repeats the questions to the node while somebody sees the page. */
+function refresh() {
+  clearTimeout(timer)
+  if (document.hidden || isSigningIn) return
+  timer = setTimeout(refresh, REFRESH_MS)
+  if (page.cluster) drawFrame()
+  updateCluster()
 }
 
 addEventListener('hashchange', () => {
   page.picked = null
-  refused = null
+  refused = ''
   scrollTo(0, 0)
+  setTimeout(showLoading, LOADING_MS)
   draw()
 })
 addEventListener('visibilitychange', refresh)
-addEventListener('keydown', pressKey)
-// Signing in or out applies to all tabs.
-addEventListener('storage', ({ key }) => key === 'token' && location.reload())
+document.body.append(h('header'), h('nav'), h('aside'), h('main'))
+// Nodes with TLS need a login.
+if (location.protocol === 'https:' && !isSignedIn()) askForLogin()
+setTimeout(showLoading, LOADING_MS)
 refresh()

@@ -1,9 +1,8 @@
 // Elements, and the parts that all screens share.
 
+import { addressOf } from './address.js'
 import { HOUR_MS } from './history.js'
-import { minute, shellCommand, short, time as timeText } from './text.js'
-
-export { ask, report } from './dialog.js'
+import { count, minute, shellCommand, short, time as timeText } from './text.js'
 
 /**
  * @typedef {Node | string | number | false | null | undefined | Contents} Content
@@ -13,6 +12,8 @@ export { ask, report } from './dialog.js'
  */
 
 const SVG = new Set(['svg', 'path', 'rect', 'title'])
+// Longer tables would make the page slow.
+const ROWS_MAX = 500
 const HANDLERS = ['onclick', 'oninput', 'onsubmit', 'onchange']
 
 /** @param {unknown} value */
@@ -65,8 +66,7 @@ export function morph(from, to) {
 }
 
 /** @type {(text: Content, ...path: (string | number)[]) => HTMLElement} */
-export const link = (text, ...path) =>
-  h('a', { href: '#' + path.map(encodeURIComponent).join('/') }, text)
+export const link = (text, ...path) => h('a', { href: addressOf(...path) }, text)
 
 /** @type {(text: Content, onclick: (event: any) => unknown, kind?: string) => HTMLButtonElement} */
 export const button = (text, onclick, kind = undefined) =>
@@ -129,6 +129,17 @@ export const table = (columns, rows, empty = 'None') => rows.length === 0
     h('thead', {}, h('tr', {}, columns.map(([name, kind]) => h('th', { class: kind }, name)))),
     h('tbody', {}, rows.map(({ cells, ...attributes }) =>
       h('tr', attributes, cells.map((cell, n) => h('td', { class: columns[n]?.[1] }, cell))))))
+
+/**
+ * Returns a table of the first items. If there are more, it says so, and how to reach the `rest`.
+ * @type {<T>(columns: string[][], items: T[], row: (item: T) => {cells: any[]}, empty?: Content,
+ *   rest?: string) => Content}
+ */
+export const longTable = (columns, items, row, empty, rest = 'Find the others by name.') => [
+  items.length > ROWS_MAX && h('div.note', {},
+    withCommands(`The table shows the first ${ROWS_MAX} of ${count(items.length)}. ${rest}`)),
+  table(columns, items.slice(0, ROWS_MAX).map(row), empty),
+]
 
 /**
  * Returns the most important numbers of a screen. `line` has the values of a graph.

@@ -70,9 +70,18 @@ export function parseTime(text) {
 }
 
 // Returns a token without what is often pasted with it: space, quotes, and the word Bearer.
+// Throws if the rest cannot be a token.
 /** @param {string} text */
-export const bareToken = text =>
-  text.trim().replace(/^(["'])(.*)\1$/, '$2').replace(/^Bearer +/i, '')
+export function parseToken(text) {
+  const token = text.replace(/^[\s"'‘’“”„]+|[\s"'‘’“”]+$/g, '').replace(/^Bearer +/i, '')
+  if (/[^!-~]/.test(token)) {
+    throw new Error('This is no token, because it contains a space or a special character.')
+  }
+  return token
+}
+
+// Returns the names in a text like `orders, payments`.
+export const namesIn = (text = '') => text.split(/[\s,]+/).filter(Boolean)
 
 // Runs `action`, and shows its error at a field until the user leaves or changes the field.
 /** @type {(field: HTMLInputElement, action: () => void) => void} */

@@ -1,10 +1,12 @@
 // The screen of links: topics of other clusters that this one mirrors.
 
+import { mayChange } from './access.js'
 import { call, callPages } from './calls.js'
-import { button, h, link as linkTo, report, table, terminal } from './elements.js'
+import { report } from './dialog.js'
+import { button, h, link as linkTo, table, terminal } from './elements.js'
 import { rateOf } from './metrics.js'
 import { opens, page } from './page.js'
-import { between, count, duration, size, some, sum } from './text.js'
+import { bandwidth, between, count, duration, some, someOf, sum } from './text.js'
 
 // A mirror of a busy topic is always a moment behind.
 const LIVE_LAG_MS = 5000
@@ -40,9 +42,9 @@ export async function links() {
       h('b', {}, link.name),
       stateOf(partitions, link.paused),
       lag(partitions),
-      `${size(rateOf('quipu_link_received_bytes_total', { link: link.name }))}/s`,
-      Number(link.rate_bytes) ? `${size(link.rate_bytes)}/s` : 'none',
-      link.servers.slice(0, 3).join(' '),
+      bandwidth(rateOf('quipu_link_received_bytes_total', { link: link.name })),
+      Number(link.rate_bytes) ? bandwidth(link.rate_bytes) : 'none',
+      someOf(link.servers),
     ],
   })
   return [title,
@@ -53,9 +55,15 @@ export async function links() {
 
 // While the other cluster is silent, only the time grows.
 function lag(parts) {
+  if (parts.length === 0 || parts.some(part => part.last_contact_ms === undefined)) return 'unknown'
   const ms = Math.max(0, ...parts.map(({ lag_ms }) => lag_ms))
   if (behind(parts) > 0) return `${some(behind(parts), 'record')}, ${duration(ms)}`
   return ms < LIVE_LAG_MS ? 'none' : `up to ${duration(ms)}`
+}
+
+function lastContact(parts) {
+  const ms = Math.max(...parts.map(part => part.last_contact_ms ?? Infinity))
+  return ms === Infinity ? 'none yet' : `${duration(ms)} ago`
 }
 
 function describe(status) {
@@ -69,13 +77,13 @@ function describe(status) {
     count(parts.length),
     count(sum(parts, part => between(0, part.end_offset, part.skips))),
     lag(parts),
-    `${duration(Math.max(...parts.map(part => part.last_contact_ms ?? 0)))} ago`,
+    lastContact(parts),
   ] })
   return [
     error && h('div.note.bad', {}, error.message),
-    h('div.row', {}, button(paused ? 'Resume' : 'Pause', pause)),
+    mayChange('admin') && h('div.row', {}, button(paused ? 'Resume' : 'Pause', pause)),
     table([['Topic'], ['State'], ['Partitions', 'n x'], ['Records', 'n'], ['Lag', 'n'],
-      ['Last answer', 'n']],
+      ['Last answer', 'n x']],
       [...Map.groupBy(partitions, ({ topic }) => topic)].map(row),
       'The link copies no topic at the moment.'),
     lacking.length > 0

@@ -1,11 +1,20 @@
 // The metrics of all nodes in the last two minutes. They are those that Prometheus reads, so
-// Grafana shows the same figures.
+// Grafana shows the same figures. A figure is undefined while no node has reported it.
 
 import { call } from './calls.js'
 
-const SAMPLES_MAX = 60
+/**
+ * @typedef {Record<string, string>} Labels
+ * @typedef {Map<string, {labels: Labels, value: number}[]>} Metrics
+ * @typedef {{timeMs: number, nodes: Map<number, Metrics>}} Sample
+ */
+
+const KEPT_MS = 120_000
 // Figures without a graph are means of this many samples, which are ten seconds.
 const RECENT = 5
+const TREND_MIN_MS = 9000
+// Each screen waits for the metrics, so a frozen node must not delay them for long.
+const TIMEOUT_MS = 2000
 // The first part of the names of the metrics that the screens use.
 const NAMES = [
   'quipu_topic_', 'quipu_group', 'quipu_queue_', 'quipu_link_received', 'quipu_storage_disk_free',
@@ -13,90 +22,113 @@ const NAMES = [
   'quipu_user_', 'quipu_bucket_',
 ]
 
-// A sample has a time and, for each node, its metrics.
+/** @type {Sample[]} */
 let samples = []
 
-// Returns a map from the name of a metric to its series, and from the name with each label to those
-// that have it. So screens with thousands of topics and groups find the series of each at once.
+/**
+ * Returns a map from the name of a metric to its series, and from the name with each label to those
+ * that have it. So screens with thousands of topics and groups find the series of each at once.
+ * @param {string} text
+ */
 function parse(text) {
+  /** @type {Metrics} */
   const metrics = new Map()
-  const add = (key, series) =>
-    metrics.has(key) ? metrics.get(key).push(series) : metrics.set(key, [series])
-  for (const [, name, labels = '', value] of text.matchAll(/^(\w+)(?:\{(.*)\})? (\S+)$/gm)) {
+  for (const [, name = '', labels = '', value] of text.matchAll(/^(\w+)(?:\{(.*)\})? (\S+)$/gm)) {
     const pairs = [...labels.matchAll(/(\w+)="((?:[^"\\]|\\.)*)"/g)]
       .map(([, key, text]) => [key, text])
     const series = { labels: Object.fromEntries(pairs), value: Number(value) }
-    add(name, series)
-    for (const pair of pairs) add(`${name} ${pair.join('=')}`, series)
+    for (const key of [name, ...pairs.map(pair => `${name} ${pair.join('=')}`)]) {
+      if (!metrics.get(key)?.push(series)) metrics.set(key, [series])
+    }
   }
   return metrics
 }
 
-// Adds a sample. A node that does not answer is missing in it.
-export async function measure(nodes) {
-  const read = async ({ id }) => {
-    const { text } = await call('ClusterService/GetMetrics', { node_id: id, names: NAMES })
-    return [id, parse(text)]
-  }
-  const answers = await Promise.allSettled(nodes.filter(node => node.alive).map(read))
-  const answered = answers.filter(({ status }) => status === 'fulfilled').map(({ value }) => value)
-  samples = [...samples, { time: performance.now(), nodes: new Map(answered) }].slice(-SAMPLES_MAX)
+/**
+ * Adds a sample from the metrics of each node that has answered.
+ * @type {(timeMs: number, texts: [node: number, text: string][]) => void}
+ */
+export function addSample(timeMs, texts) {
+  const nodes = new Map(texts.map(([id, text]) => [id, parse(text)]))
+  samples = [...samples.filter(sample => timeMs - sample.timeMs < KEPT_MS), { timeMs, nodes }]
 }
 
+/** @param {{id: number, alive: boolean}[]} nodes */
+export async function measure(nodes) {
+  const timeMs = performance.now()
+  /** @type {(node: {id: number}) => Promise<[number, string]>} */
+  const read = async ({ id }) => [id, (await call('ClusterService/GetMetrics',
+    { node_id: id, names: NAMES }, { timeoutMs: TIMEOUT_MS })).text]
+  const answers = await Promise.allSettled(nodes.filter(node => node.alive).map(read))
+  addSample(timeMs, answers.flatMap(answer => answer.status === 'fulfilled' ? [answer.value] : []))
+}
+
+/** @type {(sample: Sample, node?: number) => number[]} */
+const nodesOf = (sample, node) =>
+  [...sample.nodes.keys()].filter(id => node === undefined || id === node)
+
+/** @type {(sample: Sample, name: string, labels: Labels, node?: number) => number[]} */
 function values(sample, name, labels, node) {
-  const isWanted = series =>
-    Object.entries(labels).every(([key, value]) => series.labels[key] === value)
-  const nodes = [...sample?.nodes ?? []].filter(([id]) => node === undefined || id === node)
-  const [label] = Object.entries(labels), key = label ? `${name} ${label.join('=')}` : name
-  return nodes.flatMap(([, metrics]) => metrics.get(key) ?? [])
-    .filter(isWanted)
+  const wanted = Object.entries(labels), key = wanted[0] ? `${name} ${wanted[0].join('=')}` : name
+  return nodesOf(sample, node).flatMap(id => sample.nodes.get(id)?.get(key) ?? [])
+    .filter(series => wanted.every(([key, value]) => series.labels[key] === value))
     .map(({ value }) => value)
 }
 
+/** @param {number[]} numbers */
 const total = numbers => numbers.reduce((sum, number) => sum + number, 0)
 
-// Returns the sum of the current values of a metric. `labels` selects series, and `node` a node.
-export const sumOf = (name, labels = {}, node = undefined) =>
-  total(values(samples.at(-1), name, labels, node))
-
-// Returns the sum of a metric in each sample.
-const history = (name, labels = {}) => samples.map(sample => total(values(sample, name, labels)))
-
-// Returns the growth of a counter between two samples, added up for the nodes that both have. The
-// sum over all nodes would fall when a node stops, which looks like a pause of the cluster.
-function growthBetween(before, now, name, labels, node) {
-  const nodes = [...now.nodes.keys()]
-    .filter(id => before.nodes.has(id) && (node === undefined || id === node))
-  return total(nodes.map(id =>
-    Math.max(0, total(values(now, name, labels, id)) - total(values(before, name, labels, id)))))
+/**
+ * Returns the sum of the current values of a metric. `labels` selects series, and `node` a node.
+ * @type {(name: string, labels?: Labels, node?: number) => number | undefined}
+ */
+export function sumOf(name, labels = {}, node = undefined) {
+  const now = samples.at(-1)
+  return now && nodesOf(now, node).length > 0 ? total(values(now, name, labels, node)) : undefined
 }
 
-// Returns the growth of a counter per second, as the mean of the last ten seconds.
+/**
+ * Returns the growth of a counter per second, as the mean of the last ten seconds. It counts only
+ * the nodes that both samples have, because the sum over all nodes falls when a node stops.
+ * @type {typeof sumOf}
+ */
 export function rateOf(name, labels = {}, node = undefined) {
   const before = samples.at(-1 - RECENT) ?? samples[0], now = samples.at(-1)
-  return samples.length < 2
-    ? 0
-    : growthBetween(before, now, name, labels, node) / (now.time - before.time) * 1000
+  if (!before || !now || before === now) return undefined
+  const growths = nodesOf(now, node).filter(id => before.nodes.has(id)).map(id =>
+    Math.max(0, total(values(now, name, labels, id)) - total(values(before, name, labels, id))))
+  return growths.length > 0 ? total(growths) / (now.timeMs - before.timeMs) * 1000 : undefined
 }
 
-// Returns the time within which 99 % of the calls of the last ten seconds have ended, in
-// milliseconds.
+/**
+ * Returns the time within which 99 % of the calls of the last ten seconds have ended, in
+ * milliseconds. Returns 0 without calls, and Infinity above the highest bucket.
+ * @type {(name: string, labels?: Labels, node?: number) => number}
+ */
 export function slowest(name, labels = {}, node = undefined) {
-  const before = samples.at(-1 - RECENT) ?? samples[0], now = samples.at(-1)
-  if (!now) return 0
-  const series = [...now.nodes.values()].flatMap(metrics => metrics.get(`${name}_bucket`) ?? [])
-  const seconds = text => text === '+Inf' ? Infinity : Number(text)
-  const limits = [...new Set(series.map(({ labels }) => labels.le))]
+  const series = [...samples.at(-1)?.nodes.values() ?? []]
+    .flatMap(metrics => metrics.get(`${name}_bucket`) ?? [])
+  const seconds = (text = '') => text === '+Inf' ? Infinity : Number(text)
+  const limits = [...new Set(series.map(({ labels }) => labels.le ?? ''))]
     .sort((a, b) => seconds(a) - seconds(b))
-  const calls = limits.map(le =>
-    growthBetween(before, now, `${name}_bucket`, { ...labels, le }, node))
-  const limit = limits[calls.findIndex(number => number >= calls.at(-1) * 0.99)]
-  return calls.at(-1) > 0 && Number.isFinite(seconds(limit)) ? seconds(limit) * 1000 : 0
+  const calls = limits.map(le => rateOf(`${name}_bucket`, { ...labels, le }, node) ?? 0)
+  const all = calls.at(-1) ?? 0
+  return all > 0 ? seconds(limits[calls.findIndex(number => number >= all * 0.99)]) * 1000 : 0
 }
 
-// Returns the change of a gauge per second, or undefined for the first ten seconds.
+/**
+ * Returns the change of a gauge per second. It looks back only as long as the same nodes report
+ * the gauge, because a missing series is not a value of 0.
+ * @type {(name: string, labels: Labels) => number | undefined}
+ */
 export function trend(name, labels) {
-  const seconds = (samples.at(-1)?.time - samples[0]?.time) / 1000
-  const sums = history(name, labels)
-  return seconds > 9 ? (sums.at(-1) - sums[0]) / seconds : undefined
+  /** @param {Sample} sample */
+  const reporters = sample =>
+    `${nodesOf(sample).filter(id => values(sample, name, labels, id).length > 0)}`
+  const now = samples.at(-1), present = now && reporters(now)
+  if (!now || !present) return undefined
+  const first = samples[samples.findLastIndex(sample => reporters(sample) !== present) + 1] ?? now
+  const ms = now.timeMs - first.timeMs
+  if (ms < TREND_MIN_MS) return undefined
+  return (total(values(now, name, labels)) - total(values(first, name, labels))) / ms * 1000
 }

@@ -1,10 +1,12 @@
 // The table of nodes, and the dialogs that drain, resume and remove a node.
 
+import { may } from './access.js'
 import { call } from './calls.js'
-import { ask, button, h, table } from './elements.js'
+import { ask } from './dialog.js'
+import { button, h, table } from './elements.js'
 import { rateOf, slowest, sumOf } from './metrics.js'
 import { opens, page } from './page.js'
-import { count, duration, size, some } from './text.js'
+import { bandwidth, count, duration, size, some } from './text.js'
 
 // A disk whose syncs take longer is a reason for slow writes.
 const SLOW_SYNC_MS = 100
@@ -14,15 +16,20 @@ const COLUMNS = [['Node'], ['State'], ['Leads', 'n'], ['Produced', 'n x'], ['Con
 const isActive = ({ state }) => state === 'NODE_STATE_ACTIVE'
 const isLeaving = ({ state }) => state === 'NODE_STATE_REMOVING'
 
+// Returns a result of `slowest` as a text.
+export const latency = ms => ms === Infinity ? 'very slow' : ms > 0 ? duration(ms) : '–'
+
 export function nodes() {
   const picked = page.cluster.nodes.find(({ id }) => id === page.picked)
   const row = node => ({
-    ...opens(node === picked, () => { page.picked = node === picked ? null : node.id }),
+    ...may('admin') &&
+      opens(node === picked, () => { page.picked = node === picked ? null : node.id }),
     cells: cells(node),
   })
   return [
     table(COLUMNS, page.cluster.nodes.map(row)),
-    picked ? actions(picked) : h('p.dim', {}, 'Select a node to drain, resume or remove it.'),
+    may('admin') &&
+      (picked ? actions(picked) : h('p.dim', {}, 'Select a node to drain, resume or remove it.')),
   ]
 }
 
@@ -39,9 +46,9 @@ function cells(node) {
   if (!alive) return [...first, '', '', '', '', '', version]
   const sync = slowest('quipu_storage_fsync_duration_seconds', {}, id)
   return [...first,
-    `${size(rateOf('quipu_topic_produced_bytes_total', {}, id))}/s`,
-    `${size(rateOf('quipu_topic_fetched_bytes_total', {}, id))}/s`,
-    h('span', { class: sync > SLOW_SYNC_MS && 'warn' }, sync ? duration(sync) : '–'),
+    bandwidth(rateOf('quipu_topic_produced_bytes_total', {}, id)),
+    bandwidth(rateOf('quipu_topic_fetched_bytes_total', {}, id)),
+    h('span', { class: sync > SLOW_SYNC_MS && 'warn' }, latency(sync)),
     size(sumOf('quipu_storage_disk_free_bytes', {}, id)),
     count(sumOf('quipu_rpc_connections', {}, id)),
     version]

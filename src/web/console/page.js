@@ -3,6 +3,8 @@
 export const page = {
   /** @type {any} The last response of DescribeCluster. */
   cluster: null,
+  // The error of the last DescribeCluster, if it has failed.
+  silence: '',
   // The text in the field that finds topics and groups.
   search: '',
   /** @type {any} The row that is open. */

@@ -1,13 +1,15 @@
 // The screen of all topics.
 
-import { placeOf, recordsAt } from './address.js'
+import { matches, may, mayChange } from './access.js'
+import { addressOf, placeOf, recordsAt } from './address.js'
 import { call, callPages } from './calls.js'
-import { ask, button, h, link, table, terminal } from './elements.js'
-import { groupLink } from './groups.js'
+import { ask } from './dialog.js'
+import { button, h, link, longTable, terminal } from './elements.js'
+import { groupLink, nothingListed } from './groups.js'
 import { rateOf } from './metrics.js'
 import { page } from './page.js'
 import { UNLIMITED } from './settings.js'
-import { count, rate, size, sum } from './text.js'
+import { count, countFound, perSecond, size, sum } from './text.js'
 
 // The choices for the retention of a new topic. The first one is the default.
 const KEEP = {
@@ -20,8 +22,6 @@ const KEEP = {
   'up to 1 GiB per partition': { 'retention.bytes': '1GiB' },
   'up to 10 GiB per partition': { 'retention.bytes': '10GiB' },
 }
-// Longer lists would make the page slow. The field for names finds the others.
-const SHOWN_MAX = 500
 const SUGGESTED_MAX = 20
 
 export const createTopic = () => ask({
@@ -35,30 +35,31 @@ export const createTopic = () => ask({
   run: async ({ name, partitions, keep }) => {
     const config = { ...UNLIMITED, ...KEEP[keep] }
     await call('TopicService/CreateTopic', { name, partition_count: Number(partitions), config })
-    location.hash = `topic/${name}`
+    location.hash = addressOf('topic', name)
   },
 })
 
 export const withCommas = items => items.map((item, n) => [n > 0 && ', ', item])
 
+const suggest = (items, show) => [withCommas(items.slice(0, SUGGESTED_MAX).map(show)),
+  items.length > SUGGESTED_MAX && ` and ${count(items.length - SUGGESTED_MAX)} more`]
+
 // Says that no topic has the name in the search field. It can be a place, or a text in a record.
 function nothingFound(topics) {
   if (placeOf(page.search)) return `Press Enter to go to ${page.search}.`
   const search = ({ name }) => h('a', { href: recordsAt(name, { contains: page.search }) }, name)
-  return [`No topic has such a name. Search for “${page.search}” in the records of `,
-    withCommas(topics.slice(0, SUGGESTED_MAX).map(search))]
+  const readable = topics.filter(({ name }) => may('read', name))
+  return ['No topic has such a name.', readable.length > 0 &&
+    [` Search for “${page.search}” in the records of `, suggest(readable, search)]]
 }
 
 // Returns a function that finds the groups of a topic. Groups can name topics by patterns.
 export function readersOf(groups) {
   const all = groups.flatMap(group => group.topics.map(topic => ({ topic, group })))
   const byTopic = Map.groupBy(all, ({ topic }) => topic)
-  const patternOf = topic =>
-    new RegExp(`^${topic.replace(/[.+]/g, '\\$&').replaceAll('*', '.*')}$`)
   const patterns = all.filter(({ topic }) => topic.includes('*'))
-    .map(({ topic, group }) => ({ group, pattern: patternOf(topic) }))
   return topic => {
-    const matching = patterns.filter(({ pattern }) => pattern.test(topic))
+    const matching = patterns.filter(pattern => matches(pattern.topic, topic))
     return [...byTopic.get(topic) ?? [], ...matching].map(({ group }) => group)
   }
 }
@@ -67,31 +68,32 @@ export async function topics() {
   const [{ topics }, { groups }] = await Promise.all([
     callPages('TopicService/ListTopics'), callPages('GroupService/ListGroups'),
   ])
-  const found = topics.filter(({ name }) => name.includes(page.search)).slice(0, SHOWN_MAX)
+  const found = topics.filter(({ name }) => name.includes(page.search))
   const rates = new Map(found.map(({ name }) =>
     [name, rateOf('quipu_topic_produced_records_total', { topic: name })]))
   const named = groups.filter(({ name }) => page.search && name.includes(page.search))
-    .slice(0, SUGGESTED_MAX)
   const readers = readersOf(groups)
-  const most = Math.max(...rates.values(), 1)
+  const most = rates.values().reduce((most, rate) => Math.max(most, rate ?? 0), 1)
+  const bound = found.some(({ size_bytes }) => size_bytes === undefined) ? 'at least ' : ''
+  const bytes = sum(found, topic => Number(topic.size_bytes ?? 0))
   const row = ({ name, partition_count, size_bytes }) => ({ cells: [
     link(name, 'topic', name),
     count(partition_count),
-    size(Number(size_bytes ?? 0)),
-    `${rate(rates.get(name))}/s`,
-    h('meter', { max: most, value: rates.get(name) }),
-    `${rate(rateOf('quipu_topic_fetched_records_total', { topic: name }))}/s`,
-    withCommas(readers(name).map(groupLink)),
+    size(size_bytes),
+    perSecond(rates.get(name)),
+    h('meter', { max: most, value: rates.get(name) ?? 0 }),
+    perSecond(rateOf('quipu_topic_fetched_records_total', { topic: name })),
+    suggest(readers(name), groupLink),
   ] })
   return [
-    h('h1', {}, 'Topics', h('small', {},
-      `${count(topics.length)} with ${size(sum(topics, topic => Number(topic.size_bytes ?? 0)))}`),
-      h('span.grow'), button('New topic', createTopic, 'go')),
-    table([['Topic'], ['Partitions', 'n x'], ['Size', 'n'], ['Produced', 'n'], ['', 'x'],
+    h('h1', {}, 'Topics',
+      h('small', {}, `${countFound(found.length, topics.length)} with ${bound}${size(bytes)}`),
+      h('span.grow'), mayChange('create') && button('New topic', createTopic, 'go')),
+    longTable([['Topic'], ['Partitions', 'n x'], ['Size', 'n'], ['Produced', 'n'], ['', 'x'],
       ['Consumed', 'n x'], ['Groups and queues', 'w x']],
-      found.map(row), page.search && topics.length > 0 ? nothingFound(topics) : 'None yet.'),
+      found, row, page.search && topics.length > 0 ? nothingFound(topics) : nothingListed()),
     named.length > 0
-      && h('p', {}, 'Groups and queues with such a name: ', withCommas(named.map(groupLink))),
+      && h('p', {}, 'Groups and queues with such a name: ', suggest(named, groupLink)),
     terminal('quipu topic list'),
   ]
 }
