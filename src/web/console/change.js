@@ -1,65 +1,80 @@
 // Changes that can lose data. The cluster plans them, and the dialogs only show its plan.
 
 import { call } from './calls.js'
-import { ask, h } from './elements.js'
+import { ask } from './dialog.js'
+import { h, withCommands } from './elements.js'
 
 /**
- * @typedef {{description: string}} Loss
- * @typedef {Record<string, string>} Values
- * @typedef {{title: string, action: string, done: () => void}} Dialog
+ * @import {Message} from './calls.js'
+ * @import {Dialog, Values} from './dialog.js'
+ * @typedef {{kind: string, object: string, id: string, count?: number, description: string}} Loss
+ *
+ * @typedef {object} Steps
+ * @property {(values: Values) => Message | Promise<Message>} changeOf Returns the `Change`.
+ * @property {(change: Message) => Promise<[details: any, action: string]>} [detail] Returns what
+ *   the dialog shows below the plan, and the text of its button.
+ * @property {typeof apply} [execute] Replaces `apply`.
+ * @property {() => unknown} done Runs after the change.
  */
 
-/** @type {(change: object) => Promise<Loss[]>} */
-export const plan = async change =>
-  (await call('ChangeService/PlanChange', { change })).losses ?? []
+// A change of many partitions takes longer than other calls.
+const SLOW = { timeoutMs: 30_000 }
+
+/** @type {(change: Message) => Promise<Loss[]>} */
+const plan = async change => (await call('ChangeService/PlanChange', { change }, SLOW)).losses ?? []
 
 /**
  * Fails if the change has a loss that is not among those that the user has seen.
- * @type {(change: object, accepted: Loss[]) => Promise<unknown>}
+ * @type {(change: Message, accepted: Loss[]) => Promise<any>}
  */
-export const apply = (change, accepted) => call('ChangeService/ApplyChange', { change, accepted })
-
-/** @param {Loss[]} losses */
-export const describe = losses => losses.map(({ description }) => h('p', {}, description))
+export const apply = (change, accepted) =>
+  call('ChangeService/ApplyChange', { change, accepted }, SLOW)
 
 /**
- * Opens a dialog that shows the losses of a change. `changeOf` returns the change for the values of
- * its fields, and `done` runs after the change.
- * @param {Dialog & {changeOf: (values: Values) => object, text?: string, confirmation?: string}} it
+ * Returns true if a plan loses anything that an earlier plan has not named or counted.
+ * @type {(losses: Loss[], earlier: Loss[]) => boolean}
  */
-export function askToChange({ changeOf, done, ...dialog }) {
-  // The user can confirm only the plan for the present values, even if another one arrives later.
-  const shown = new Map()
+export const losesMore = (losses, earlier) => losses.some(loss => !earlier.some(known =>
+  known.kind === loss.kind && known.object === loss.object && known.id === loss.id
+    && Number(loss.count ?? Infinity) <= Number(known.count ?? Infinity)))
+
+/**
+ * Opens a dialog that shows the losses of a change, and applies the change that it has shown.
+ * @param {Omit<Dialog, 'preview' | 'run'> & Steps} options
+ */
+export function askToChange({ changeOf, detail, execute = apply, done, ...dialog }) {
+  // The cluster accepts counts that have grown. The dialog asks about those once, and no more
+  // often, because they never stop growing in a topic that is in use.
+  const askedAgain = new Set()
   ask({
     kind: 'no',
-    text: undefined,
-    confirmation: undefined,
     ...dialog,
-    /** @param {Values} values */
     preview: async values => {
-      const change = changeOf(values)
+      const change = await changeOf(values)
+      const [details, action] = await detail?.(change) ?? []
       const losses = await plan(change)
-      shown.set(JSON.stringify(change), losses)
-      return [describe(losses)]
+      const described = losses.map(({ description }) => h('p', {}, withCommands(description)))
+      return [[described, details], action, { change, losses }]
     },
-    /** @param {Values} values */
-    run: async values => {
-      const change = changeOf(values)
-      await apply(change, shown.get(JSON.stringify(change)))
-      done()
+    run: async (_, { key, shown: { change, losses } }) => {
+      if (!askedAgain.has(key) && losesMore(await plan(change), losses)) {
+        askedAgain.add(key)
+        throw new Error('Nothing was changed, because the loss has grown. Review it, and confirm '
+          + 'again. It keeps growing while clients produce records.')
+      }
+      await execute(change, losses)
+      await done()
     },
   })
 }
 
 /**
  * Applies a change at once if it loses nothing, and otherwise asks in a further dialog.
- * @param {object} change
- * @param {Dialog} dialog
+ * @param {Message} change
+ * @param {{title: string, action: string, done: () => unknown}} dialog
  */
-export async function saveChange(change, { title, action, done }) {
-  const losses = await plan(change)
-  const run = () => apply(change, losses).then(done)
-  if (losses.length === 0) return run()
-  const text = losses.map(({ description }) => description).join(' ')
-  ask({ title, text, action, kind: 'no', run, preview: undefined, confirmation: undefined })
+export async function saveChange(change, dialog) {
+  if ((await plan(change)).length > 0) return askToChange({ ...dialog, changeOf: () => change })
+  await apply(change, [])
+  dialog.done()
 }

@@ -2,6 +2,7 @@
 
 import { isTemporary, isUncertain, messageOf } from './calls.js'
 import { button, h, select, withCommands } from './elements.js'
+import { randomHex } from './token.js'
 
 /**
  * @import {Content} from './elements.js'
@@ -17,7 +18,7 @@ import { button, h, select, withCommands } from './elements.js'
  * @typedef {FieldOptions & Record<string, any>} Field Further properties are attributes.
  *
  * @typedef {object} Attempt
- * @property {string} key An idempotency key. It stays the same while the values do.
+ * @property {string} key An idempotency key of 32 random digits, the same for the same values.
  * @property {any} shown The third result of the preview that the user has confirmed.
  *
  * @typedef {object} Dialog
@@ -36,10 +37,6 @@ import { button, h, select, withCommands } from './elements.js'
 
 const RETRY_MS = 2000
 const NOTICE_MS = 15_000
-
-/** @param {number} bytes */
-export const randomHex = bytes => [...crypto.getRandomValues(new Uint8Array(bytes))]
-  .map(byte => byte.toString(16).padStart(2, '0')).join('')
 
 /** @param {unknown} error */
 const failureOf = error => [

@@ -1,18 +1,21 @@
 // The screens of consumer groups and of queues. In the API, a queue is a group with another mode.
 
-import { address, recordsAt } from './address.js'
+import { may, mayChange, mayReadThrough, maySee } from './access.js'
+import { address, addressOf, recordsAt } from './address.js'
 import { call, callPages } from './calls.js'
-import { askToChange } from './change.js'
-import { ask, button, figures, h, link, report, table, terminal, time } from './elements.js'
+import { askToChange, saveChange } from './change.js'
+import { ask, report } from './dialog.js'
+import { button, figures, h, link, longTable, table, terminal, time } from './elements.js'
 import { bindingsOf } from './exchanges.js'
 import { lastHour } from './history.js'
+import { namesIn } from './input.js'
 import { sumOf, trend } from './metrics.js'
 import { page } from './page.js'
 import { queue } from './queue.js'
 import { reset } from './reset.js'
 import { UNLIMITED } from './settings.js'
 import { subscriptions } from './subscriptions.js'
-import { count, duration, rate, sum } from './text.js'
+import { count, countFound, duration, rate, some, sum } from './text.js'
 import { longTransactions } from './transactions.js'
 
 const KINDS = {
@@ -28,7 +31,6 @@ const STARTS = [
 ]
 // An older record that a group has not read is worth a look.
 const LATE_MS = 60_000
-const SHOWN_MAX = 500
 
 const isQueue = ({ mode }) => ['GROUP_MODE_QUEUE', 'GROUP_MODE_KEYED_QUEUE'].includes(mode)
 const nounOf = group => isQueue(group) ? 'queue' : 'group'
@@ -36,12 +38,21 @@ const nounOf = group => isQueue(group) ? 'queue' : 'group'
 // Returns the name of a group. Those of links have the long id of a cluster in their names.
 const shortName = name => name.replace(/^(link\.\w{8})[\w-]+/, '$1…')
 
-export const groupLink = group => link(shortName(group.name), nounOf(group), group.name)
+export const groupLink = group =>
+  maySee(group) ? link(shortName(group.name), nounOf(group), group.name) : shortName(group.name)
+
+export const nothingListed = () => may('monitor') ? 'None yet.' : 'None that you may see.'
 
 const oldestOf = group => Number(group.lag_ms ?? 0)
 const deadLettersOf = ({ name }) => sumOf('quipu_queue_dead_letters', { group: name })
 
-const needsAttention = group => oldestOf(group) > 2000 || deadLettersOf(group) > 0
+// Returns true if a partition of a group does not answer. In a healthy cluster, the lag of a Kafka
+// group is unknown only because the group has not committed yet.
+const isOffline = ({ mode, lag, lag_is_lower_bound }) => (lag === undefined || lag_is_lower_bound)
+  && (mode !== 'GROUP_MODE_CLASSIC' || page.cluster.offline_partitions > 0)
+
+const needsAttention = group =>
+  isOffline(group) || oldestOf(group) > 2000 || deadLettersOf(group) > 0
 
 const age = ms => h('span', { class: ms > LATE_MS && 'warn' }, duration(ms))
 
@@ -70,7 +81,7 @@ function progress(name, { lag = 0, lag_is_lower_bound }) {
 const COLUMNS = {
   'Name': ['', groupLink],
   'Kind': ['x', ({ mode }) => KINDS[mode]],
-  'Lag': ['n', lagText],
+  'Lag': ['n', group => h('span', { class: isOffline(group) && 'bad' }, lagText(group))],
   'Oldest': ['n', group => oldestOf(group) > 0 && age(oldestOf(group))],
   'Trend': ['x', group => progress(group.name, group)],
   'Dead letters':
@@ -82,9 +93,9 @@ const COLUMNS = {
 // Returns a table with all columns except the one named `without`.
 function groupTable(groups, without, empty) {
   const columns = Object.entries(COLUMNS).filter(([name]) => name !== without)
-  const sorted = groups.sort((a, b) => oldestOf(b) - oldestOf(a)).slice(0, SHOWN_MAX)
-  return table(columns.map(([name, [classes]]) => [name, classes]),
-    sorted.map(group => ({ cells: columns.map(([, [, cell]]) => cell(group)) })), empty)
+  const sorted = groups.sort((a, b) => isOffline(b) - isOffline(a) || oldestOf(b) - oldestOf(a))
+  return longTable(columns.map(([name, [classes]]) => [name, classes]),
+    sorted, group => ({ cells: columns.map(([, [, cell]]) => cell(group)) }), empty)
 }
 
 export const attentionTable = groups =>
@@ -95,17 +106,25 @@ async function list(noun, title, without, create) {
   const all = groups.filter(group => nounOf(group) === noun)
   const found = all.filter(({ name }) => name.includes(page.search))
   return [
-    h('h1', {}, title, h('small', {}, count(all.length)), h('span.grow'),
-      button(`New ${noun}`, create, 'go')),
-    groupTable(found, without, page.search ? `No ${noun} has such a name.` : 'None yet.'),
+    h('h1', {}, title, h('small', {}, countFound(found.length, all.length)), h('span.grow'),
+      create && button(`New ${noun}`, create, 'go')),
+    groupTable(found, without, page.search ? `No ${noun} has such a name.` : nothingListed()),
     terminal(`quipu ${noun} list`),
   ]
 }
 
-export const groups = () => list('group', 'Consumer groups', 'Dead letters', createGroup)
-export const queues = () => list('queue', 'Queues', 'Members', createQueue)
+export const mayCreateQueue = () => mayChange('group') && may('read')
 
-const namesIn = text => text.split(/[\s,]+/).filter(Boolean)
+export const groups = () =>
+  list('group', 'Consumer groups', 'Dead letters', mayCreateQueue() && createGroup)
+export const queues = () => list('queue', 'Queues', 'Members', mayCreateQueue() && createQueue)
+
+// The first reader of a topic that keeps records until they are consumed can make it delete some.
+const create = request => saveChange({ create_group: request }, {
+  title: `The new ${nounOf(request)} ${request.name} deletes records`,
+  action: 'Create and delete records',
+  done: () => { location.hash = addressOf(nounOf(request), request.name) },
+})
 
 const createGroup = () => ask({
   title: 'New consumer group',
@@ -116,10 +135,8 @@ const createGroup = () => ask({
     { name: 'topics', label: 'Topics', required: true, placeholder: 'orders, payments' },
     { name: 'boundary', label: 'Start at', options: STARTS },
   ],
-  run: async ({ name, topics, boundary }) => {
-    await call('GroupService/CreateGroup', { name, topics: namesIn(topics), start: { boundary } })
-    location.hash = `group/${name}`
-  },
+  run: ({ name, topics, boundary }) =>
+    create({ name, topics: namesIn(topics), start: { boundary } }),
 })
 
 export const createQueue = () => ask({
@@ -129,34 +146,25 @@ export const createQueue = () => ask({
   fields: [
     { name: 'name', label: 'Name', required: true },
     { name: 'source', label: 'Records come from',
-      options: [['own', 'a new topic of the same name'], ['existing', 'existing topics']],
-      hint: 'A new topic keeps its records until they are consumed.' },
+      options: [
+        ...may('create') ? [['own', 'a new topic of the same name']] : [],
+        ['existing', 'existing topics'],
+      ],
+      hint: 'A new topic keeps its records until they are consumed, and ends with the queue.' },
     { name: 'topics', label: 'Topics', required: true, placeholder: 'orders, payments',
       when: ({ source }) => source === 'existing' },
     { name: 'boundary', label: 'Start at', options: STARTS,
       when: ({ source }) => source === 'existing' },
     { name: 'ordered', label: 'Ordered by key', type: 'checkbox' },
   ],
-  run: async ({ name, source, topics = name, boundary = 'LOG_BOUNDARY_EARLIEST', ordered }) => {
-    const mode = ordered ? 'GROUP_MODE_KEYED_QUEUE' : 'GROUP_MODE_QUEUE'
-    const request = { name, mode, topics: namesIn(topics), start: { boundary } }
-    if (source === 'own') await createTopicFor(request)
-    await call('GroupService/CreateGroup', request)
-    location.hash = `queue/${name}`
-  },
+  run: ({ name, source, topics, boundary, ordered }) => create({
+    name,
+    mode: ordered ? 'GROUP_MODE_KEYED_QUEUE' : 'GROUP_MODE_QUEUE',
+    ...source === 'own'
+      ? { own_topic: { config: { ...UNLIMITED, retention: 'consumed' } } }
+      : { topics: namesIn(topics), start: { boundary } },
+  }),
 })
-
-// Creates the topic of a new queue. Checks the queue first, so that a refusal leaves no topic.
-async function createTopicFor(request) {
-  const { name } = request
-  try {
-    await call('GroupService/CreateGroup', { ...request, validate_only: true })
-  } catch (error) {
-    // The topic is missing, as expected.
-    if (error.code !== 'not_found') throw error
-  }
-  await call('TopicService/CreateTopic', { name, config: { ...UNLIMITED, retention: 'consumed' } })
-}
 
 export async function group(name) {
   const [{ group }, { offsets }] = await Promise.all([
@@ -166,18 +174,21 @@ export async function group(name) {
   // A link that knows only the name can lead to the wrong section.
   const { screen, names } = address()
   if (screen === (isQueue(group) ? 'group' : 'queue') && names[0] === name) {
-    location.replace(`#${nounOf(group)}/${name}`)
+    location.replace(addressOf(nounOf(group), name))
   }
   const topics = group.topics.flatMap((topic, n) =>
     [n > 0 && ', ', topic.includes('*') ? topic : link(topic, 'topic', topic)])
   const pause = () =>
     call('GroupService/AlterGroup', { group: name, paused: !group.paused }).then(page.draw, report)
+  const isChangeable = mayChange('group', name)
   const title = h('h1', {}, shortName(name),
     h('small', {}, `${KINDS[group.mode]} · reads `, topics), h('span.grow'),
     h('span.row', {},
-      isQueue(group) && button(group.paused ? 'Resume' : 'Pause', pause),
-      button('Reset…', () => reset(name, shortName(name), offsets)),
-      button('Delete…', () => remove(group), 'no')))
+      isChangeable && isQueue(group) && button(group.paused ? 'Resume' : 'Pause', pause),
+      isChangeable && mayReadThrough(group)
+        && button('Reset…', () => reset(name, shortName(name), offsets)),
+      isChangeable && (group.own_topics.length === 0 || may('manage', name))
+        && button('Delete…', () => remove(group), 'no')))
   const transactions = await longTransactions(offsets.map(({ topic }) => topic))
   const hasFilters = !['GROUP_MODE_LINK', 'GROUP_MODE_CLASSIC'].includes(group.mode)
   const filters = hasFilters ? subscriptions(group, isQueue(group)) : []
@@ -211,12 +222,14 @@ function consumerGroup({ name, members }, offsets, filters) {
   const most = Math.max(1, ...offsets.map(offset => Number(offset.lag ?? 0)))
   const oldest = Math.max(0, ...offsets.map(oldestOf))
   const lacksCommit = offsets.some(({ lag, error }) => lag === undefined && !error)
-  const nextRecord = ({ topic, partition, next_offset }) =>
-    recordsAt(topic, { partition, from: next_offset })
+  const silent = offsets.filter(({ error }) => error).length
+  const nextRecord = ({ topic, partition, next_offset: from }) => may('read', topic)
+    ? h('a', { href: recordsAt(topic, { partition, from }) }, count(from))
+    : count(from)
   const row = offset => ({ cells: [
     offset.topic,
     `${offset.partition}`,
-    offset.lag === undefined ? '–' : h('a', { href: nextRecord(offset) }, count(offset.next_offset)),
+    offset.lag === undefined ? '–' : nextRecord(offset),
     offset.error ? '–' : count(offset.high_watermark),
     lagText(offset),
     offset.lag !== undefined && h('meter', { max: most, value: offset.lag }),
@@ -225,6 +238,8 @@ function consumerGroup({ name, members }, offsets, filters) {
   ] })
   return [
     members.filter(({ stalled_since_ms }) => Number(stalled_since_ms) > 0).map(stalled),
+    silent > 0 && h('div.note.bad', {},
+      `These numbers omit ${some(silent, 'partition')} without a leader that answers.`),
     lacksCommit && h('p.dim', {},
       'The lag of a partition is unknown until a Kafka client commits there.'),
     figures(

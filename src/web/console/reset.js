@@ -1,47 +1,52 @@
 // The dialog that resets the offsets of a group or queue.
 
 import { callPages } from './calls.js'
-import { apply, describe, plan } from './change.js'
-import { ask, h, table } from './elements.js'
+import { apply, askToChange } from './change.js'
+import { h, table } from './elements.js'
 import { parseTime } from './input.js'
 import { page } from './page.js'
 import { count, localTime, some } from './text.js'
 
+/** @import {Message} from './calls.js' */
+
 const PREVIEWED_MAX = 8
 const TARGETS = [
-  ['time', 'a time'],
+  ['append_time_ms', 'a time at which records were stored'],
+  ['event_time_ms', 'an event time'],
   ['offset', 'an offset'],
   ['LOG_BOUNDARY_EARLIEST', 'earliest: the first record'],
   ['LOG_BOUNDARY_LATEST', 'latest: only new records'],
 ]
 
-function targetOf({ to, time, offset }) {
-  if (to === 'time') return { time_ms: parseTime(time).getTime() }
-  if (to === 'offset') return { offset }
-  return { boundary: to }
+const isTime = (target = '') => target.endsWith('_time_ms')
+
+/** @param {import('./dialog.js').Values} values */
+function targetOf({ to = '', time = '', offset }) {
+  if (isTime(to)) return { [to]: parseTime(time).getTime() }
+  return to === 'offset' ? { offset } : { boundary: to }
 }
 
-// Returns the partitions for a choice like `orders` or `orders/0`. An empty list stands for all.
-function partitionsOf(choice) {
+/** Returns the partitions for a choice like `orders` or `orders/0`. An empty list means all. */
+function partitionsOf(choice = '') {
   if (choice === '') return []
   const [topic, ...partitions] = choice.split('/')
   return [{ topic, partitions: partitions.map(Number) }]
 }
 
-// `title` is the name that the screen shows, and `offsets` has the partitions of the group.
+/** @param {Message[]} resets */
+function check(resets) {
+  const failed = resets.filter(({ error }) => error)
+  if (!failed[0]) return
+  const { topic, partition, error } = failed[0]
+  throw new Error(`The reset fails in ${failed.length} of ${some(resets.length, 'partition')}. `
+    + `${topic}/${partition}: ${error.message}`)
+}
+
+/**
+ * `title` is the name that the screen shows, and `offsets` has the partitions of the group.
+ * @type {(group: string, title: string, offsets: Message[]) => void}
+ */
 export function reset(group, title, offsets) {
-  const requestOf = values =>
-    ({ group, topics: partitionsOf(values.partitions), target: targetOf(values) })
-  // The losses that the dialog has shown, by request.
-  const shown = new Map()
-  const check = resets => {
-    const failed = resets.filter(({ error }) => error)
-    if (failed.length > 0) {
-      const { topic, partition, error } = failed[0]
-      throw new Error(`The reset fails in ${failed.length} of ${some(resets.length, 'partition')}. `
-        + `${topic}/${partition}: ${error.message}`)
-    }
-  }
   const topics = [...new Set(offsets.map(({ topic }) => topic))]
   const choices = [
     ['', 'all partitions'],
@@ -49,48 +54,47 @@ export function reset(group, title, offsets) {
     ...offsets.map(({ topic, partition }) => Array(2).fill(`${topic}/${partition}`)),
   ]
   const anHourAgo = Math.floor(Date.now() / 6e4 - 60) * 6e4
-  ask({
+  askToChange({
     title: `Reset the offsets of ${title}`,
     action: 'Reset',
     fields: [
       { name: 'to', label: 'Reset to', options: TARGETS },
       { name: 'time', label: 'Time', type: 'datetime-local', step: 0.001, required: true,
-        value: localTime(anHourAgo), when: ({ to }) => to === 'time' },
+        value: localTime(anHourAgo), when: ({ to }) => isTime(to) },
       { name: 'offset', label: 'Offset', type: 'number', min: 0, required: true,
         when: ({ to }) => to === 'offset' },
       { name: 'partitions', label: 'Partitions', options: choices },
     ],
-    preview: async values => {
-      const request = requestOf(values)
+    changeOf: values => ({
+      reset_offsets: { group, topics: partitionsOf(values.partitions), target: targetOf(values) },
+    }),
+    detail: async ({ reset_offsets }) => {
       const { resets } =
-        await callPages('GroupService/ResetOffsets', { ...request, validate_only: true })
+        await callPages('GroupService/ResetOffsets', { ...reset_offsets, validate_only: true })
       check(resets)
-      const losses = await plan({ reset_offsets: request })
-      shown.set(JSON.stringify(request), losses)
-      const action = `Reset ${some(resets.length, 'partition')}`
-      return [[...describe(losses), ...changes(resets)], action]
+      return [changes(resets), `Reset ${some(resets.length, 'partition')}`]
     },
-    run: async values => {
-      const request = requestOf(values)
-      const accepted = shown.get(JSON.stringify(request))
+    execute: async ({ reset_offsets }, accepted) => {
+      let page_token = ''
       do {
-        const { reset_offsets: done } = await apply({ reset_offsets: request }, accepted)
-        check(done.resets)
-        request.page_token = done.next_page_token
-      } while (request.page_token)
-      page.draw()
+        const done = await apply({ reset_offsets: { ...reset_offsets, page_token } }, accepted)
+        check(done.reset_offsets.resets)
+        page_token = done.reset_offsets.next_page_token
+      } while (page_token)
     },
+    done: page.draw,
   })
 }
 
+/** @param {Message[]} resets */
 function changes(resets) {
   const changed = resets.filter(({ old_offset, new_offset }) => old_offset !== new_offset)
-  const row = ({ topic, partition, old_offset, new_offset }) =>
-    ({ cells: [`${topic}/${partition}`, count(old_offset), count(new_offset)] })
+  const rows = changed.slice(0, PREVIEWED_MAX).map(({ topic, partition, old_offset, new_offset }) =>
+    ({ cells: [`${topic}/${partition}`, count(old_offset), count(new_offset)] }))
   const hidden = changed.length - PREVIEWED_MAX
   return [
-    table([['Partition', 'w'], ['Offset now', 'n'], ['New offset', 'n']],
-      changed.slice(0, PREVIEWED_MAX).map(row), 'No offset changes.'),
+    table([['Partition', 'w'], ['Offset now', 'n'], ['New offset', 'n']], rows,
+      'No offset changes.'),
     hidden > 0 && h('p.dim', {}, `And ${some(hidden, 'further partition')}.`),
   ]
 }

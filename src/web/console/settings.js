@@ -1,7 +1,9 @@
 // The settings of a topic: their table and their changes.
 
+import { mayChange } from './access.js'
 import { saveChange } from './change.js'
-import { ask, h, table } from './elements.js'
+import { ask } from './dialog.js'
+import { h, table } from './elements.js'
 import { SIZE, TIME, parseAmount } from './input.js'
 import { page } from './page.js'
 
@@ -91,6 +93,8 @@ export const UNLIMITED = { 'retention.ms': 'unlimited', 'retention.bytes': 'unli
 // Returns a number exactly, with a unit that divides it. Returns other values as they are.
 function show(value, amount) {
   const number = Number(value)
+  // Kafka's tools write the highest number for no limit.
+  if (amount && number >= 2 ** 63) return 'unlimited'
   if (!amount || !Number.isSafeInteger(number) || number <= 0) return value
   const [unit, length] = Object.entries(amount.units).find(([, length]) => number % length === 0)
   return `${number / length}${unit}`
@@ -143,7 +147,7 @@ export function settings(topic) {
       name,
       value === undefined ? h('i', { title: 'default' }, unset) : show(value, amount),
       help,
-      !isFixed && h('button', attributes, 'Change…'),
+      !isFixed && mayChange('manage', topic.name) && h('button', attributes, 'Change…'),
     ] }
   }
   const names = new Set([...Object.keys(SETTINGS), ...Object.keys(topic.config).sort()])
@@ -160,7 +164,13 @@ function change({ name: topic, config }, name) {
   ].filter(Boolean).join(' ')
   const valueOf = text => {
     if (!amount || text === '') return text
-    if (isLimit && text.toLowerCase() === 'unlimited') return 'unlimited'
+    if (text.toLowerCase() === 'unlimited') {
+      if (isLimit) return 'unlimited'
+      // The cluster has no such word for these settings.
+      if (unset === 'unlimited') return ''
+    }
+    // Kafka's tools store negative numbers for no limit, and the field shows them.
+    if (/^-\d+$/.test(text)) return text
     const number = parseAmount(text, amount)
     if (!Number.isSafeInteger(number)) throw new Error(`Invalid value “${text}”. ${hint}`)
     return `${number}`

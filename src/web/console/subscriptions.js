@@ -1,16 +1,20 @@
 // The part of a group's screen that shows which records the group gets, and where they go.
 
-import { call } from './calls.js'
+import { may, mayChange } from './access.js'
+import { call, callPages } from './calls.js'
 import { askToChange, saveChange } from './change.js'
-import { ask, button, h, table } from './elements.js'
+import { ask } from './dialog.js'
+import { button, h, table } from './elements.js'
 import { page } from './page.js'
 import { duration, some } from './text.js'
 
 export function subscriptions(group, isQueue) {
+  const isChangeable = mayChange('group', group.name)
   const row = topic => {
     const { filter = '', ending, config = {} } =
       group.subscriptions.find(found => found.topic === topic) ?? {}
-    const actions = [button('Filter…', () => changeFilter(group.name, topic, filter)),
+    const actions = isChangeable && [
+      may('read', topic) && button('Filter…', () => changeFilter(group.name, topic, filter)),
       isQueue && group.topics.length > 1
         && [' ', button('Unsubscribe…', () => remove(group.name, topic))]]
     return { cells: [[topic, config['sns.TopicArn'] && h('span.dim', {}, ' (SNS)')],
@@ -21,8 +25,9 @@ export function subscriptions(group, isQueue) {
     h('h2', {}, 'Subscriptions'),
     table([['Topic', 'b'], ['Filter', 'w m'], ['', 'b']], group.topics.map(row)),
     isQueue && h('div.row', {}, h('span.grow.dim', {}, settingsOf(group)),
-      button('Subscribe…', () => add(group.name)), button('Settings…', () => changeSettings(group)),
-      button('Webhook…', () => changeWebhook(group))),
+      isChangeable && may('read') && button('Subscribe…', () => add(group.name)),
+      isChangeable && button('Settings…', () => changeSettings(group)),
+      mayChange('admin') && button('Webhook…', () => changeWebhook(group))),
   ]
 }
 
@@ -43,7 +48,7 @@ const settingsOf = ({
 
 const change = (method, request) => call(`GroupService/${method}`, request).then(page.draw)
 const save = (group, change) => saveChange(change,
-  { title: `This change drops records of ${group}`, action: 'Save and drop', done: page.draw })
+  { title: `This change of ${group} drops records`, action: 'Save and drop', done: page.draw })
 const filterField = value => ({
   name: 'filter', label: 'Filter', value, placeholder: "region = 'eu' AND value.total >= 100",
 })
@@ -60,14 +65,18 @@ const add = group => ask({
   action: 'Subscribe',
   fields: [
     { name: 'topic', label: 'Topic', required: true },
-    filterField(''),
+    { ...filterField(''),
+      hint: 'If the queue reads the topic already, an empty field keeps its filter.' },
     { name: 'boundary', label: 'Begin', options: [
       ['LOG_BOUNDARY_LATEST', 'with new records'],
       ['LOG_BOUNDARY_EARLIEST', 'at the first record'],
     ] },
   ],
-  run: ({ topic, filter, boundary }) =>
-    save(group, { subscribe: { group, topic, filter, start: { boundary } } }),
+  run: async ({ topic, filter, boundary }) => {
+    const { subscriptions } = (await callPages('GroupService/DescribeGroup', { group })).group
+    const kept = filter.trim() || subscriptions.find(known => known.topic === topic)?.filter
+    await save(group, { subscribe: { group, topic, filter: kept, start: { boundary } } })
+  },
 })
 
 const remove = (group, topic) => askToChange({
@@ -85,9 +94,9 @@ const changeSettings = ({ name, max_attempts, ttl_ms, breaker_failures }) => ask
     { name: 'attempts', label: 'Attempts before a record is a dead letter',
       type: 'number', min: 1, value: `${max_attempts || ''}` },
     { name: 'ttl', label: 'Seconds until a record expires (0 for never)',
-      type: 'number', step: 'any', value: `${ttl_ms / 1000}` },
+      type: 'number', min: 0, step: 'any', value: `${ttl_ms / 1000}` },
     { name: 'breaker', label: 'Failed records that open the circuit breaker (0 for never)',
-      type: 'number', value: `${breaker_failures}` },
+      type: 'number', min: 0, value: `${breaker_failures}` },
   ],
   run: ({ attempts, ttl, breaker }) => save(name, { alter_group:
     { group: name, max_attempts: Number(attempts) || undefined, ttl_ms: Math.round(ttl * 1000),

@@ -1,13 +1,20 @@
 // The screen of users, with their permissions, quotas and usage.
 
-import { call, callPages } from './calls.js'
-import { problems } from './cluster.js'
-import { ask, button, copyButton, h, table, terminal, withCommands } from './elements.js'
+import { may, mayChange } from './access.js'
+import { call, callPages, hasCode } from './calls.js'
+import { askToChange } from './change.js'
+import { finding } from './cluster.js'
+import { ask } from './dialog.js'
+import { button, copyButton, h, table, terminal } from './elements.js'
+import { namesIn } from './input.js'
 import { rateOf, sumOf } from './metrics.js'
 import { opens, page } from './page.js'
-import { count, date, size } from './text.js'
+import { bandwidth, count, date } from './text.js'
+import { randomHex, tokenOf } from './token.js'
+import { verdict } from './verdict.js'
 
-const PERMISSIONS = ['read', 'write', 'manage', 'group', 'monitor', 'admin']
+/** @import {Message} from './calls.js' */
+
 const LABELS = {
   read: 'May read the topics',
   write: 'May write to the topics',
@@ -15,66 +22,44 @@ const LABELS = {
   group: 'May use the groups',
 }
 const WITHOUT_NAMES = { monitor: 'May see everything, but no records', admin: 'May do everything' }
-// The fields of a quota, each with its label and the unit in which people enter it.
+/** @type {[field: string, label: string, unit: number][]} People enter a limit in its unit. */
 const LIMITS = [
   ['write_bytes_per_second', 'Written MB per second', 1e6],
   ['read_bytes_per_second', 'Read MB per second', 1e6],
   ['connections', 'Connections', 1],
   ['calls', 'Calls at a time', 1],
 ]
-// The fields of a quota that have no column in the table.
+/** @type {typeof LIMITS} These have no column in the table. */
 const SIZE_LIMITS = [
   ['stored_bytes', 'Stored GB', 1e9],
   ['partitions', 'Partitions in the cluster', 1],
   ['groups', 'Groups in the cluster', 1],
 ]
+// The plan names the routes that the first choice removes.
+const ROUTES = {
+  name: 'routes',
+  label: 'If bindings or dead-letter routes depend on it',
+  options: [['ROUTE_ACTION_UNBIND', 'remove them'], ['ROUTE_ACTION_KEEP', 'keep them']],
+}
 const DAY_MS = 864e5
 
+/** @param {string} permission */
 const nameOf = permission => permission.replace('PERMISSION_', '').toLowerCase()
-const valueOf = name => `PERMISSION_${name.toUpperCase()}`
+/** @param {Message} grant */
+const textOf = ({ permission, name }) => `${nameOf(permission)} ${name}`.trim()
+/** @type {(permission: string, names: string[]) => Message[]} */
+const grantsOf = (permission, names) =>
+  names.map(name => ({ permission: `PERMISSION_${permission.toUpperCase()}`, name }))
+/** @type {() => Promise<Message[]>} */
+const listUsers = async () => (await callPages('UserService/ListUsers')).users
 
-// Returns the permissions in the fields of a form. Each field has names and patterns.
-const grantsIn = values => Object.keys(LABELS).flatMap(permission =>
-  values[permission].split(/[\s,]+/).filter(Boolean)
-    .map(name => ({ permission: valueOf(permission), name })))
-
-const base64 = (...parts) =>
-  btoa(String.fromCharCode(...parts.flatMap(part => [...new Uint8Array(part)])))
-const utf8 = text => new TextEncoder().encode(text)
-
-// Returns the keys of SCRAM for a token, as `NewToken` in user.proto describes them.
-async function scramKeys(user, token, hash, bits) {
-  const { subtle } = crypto
-  const password = await subtle.importKey('raw', utf8(token), 'PBKDF2', false, ['deriveBits'])
-  const salted = await subtle.deriveBits(
-    { name: 'PBKDF2', hash, salt: utf8(`quipu_${user}`), iterations: 4096 }, password, bits)
-  const key = await subtle.importKey('raw', salted, { name: 'HMAC', hash }, false, ['sign'])
-  const sign = text => subtle.sign('HMAC', key, utf8(text))
-  return base64(await subtle.digest(hash, await sign('Client Key')), await sign('Server Key'))
-}
-
-// Returns a new token, and its hashes, which are all that the cluster receives.
-async function newToken(user) {
-  const digits = [...crypto.getRandomValues(new Uint8Array(16))]
-    .map(byte => byte.toString(16).padStart(2, '0')).join('')
-  const token = `quipu_${user}_${digits}`
-  const hashes = {
-    sha256: base64(await crypto.subtle.digest('SHA-256', utf8(token))),
-    scram_sha256: await scramKeys(user, token, 'SHA-256', 256),
-    scram_sha512: await scramKeys(user, token, 'SHA-512', 512),
-  }
-  return { token, hashes }
-}
-
+/** @type {(user: string, token: string) => void} */
 const showToken = (user, token) => ask({
   title: `The token of ${user}`,
-  action: 'Done',
-  preview: async () =>
-    [['Nobody can read it again. ', h('br'), h('code', {}, token), ' ', copyButton(token)]],
-  run: async () => {},
+  text: ['Nobody can read it again. ', h('br'), h('code', {}, token), ' ', copyButton(token)],
 })
 
-// Creates a user, with an external identity or else with a token.
+/** Creates a user, with an external identity or else with a token. */
 const create = () => ask({
   title: 'New user',
   action: 'Create',
@@ -85,118 +70,182 @@ const create = () => ask({
     { name: 'identity', label: 'Identity, instead of a token',
       placeholder: 'oidc:alice@example.org' },
   ],
-  run: async ({ name, identity, ...values }) => {
-    const user = { name, grants: grantsIn(values) }
-    if (identity) {
-      return call('UserService/CreateUser', { ...user, identities: [identity.trim()] })
-        .then(page.draw)
-    }
-    const { token, hashes } = await newToken(name)
-    await call('UserService/CreateUser', { ...user, tokens: [hashes] })
+  // The key is random, and the same for a retry, which the cluster recognizes by its token.
+  run: async ({ name = '', identity, ...values }, { key }) => {
+    const grants = Object.keys(LABELS).flatMap(it => grantsOf(it, namesIn(values[it])))
+    const login = identity ? null : await tokenOf(name, key)
+    await call('UserService/CreateUser',
+      { name, grants, ...login ? { tokens: [login.hashes] } : { identities: [identity?.trim()] } })
     page.draw()
-    showToken(name, token)
+    if (login) showToken(name, login.token)
   },
 })
 
-// Returns the days for which a token was issued, or the empty text if it never expires.
+/**
+ * Returns the days for which a token was issued, or the empty text if it never expires.
+ * @param {Message} token
+ */
 const lifetimeOf = ({ created_ms, expires_ms } = {}) =>
   Number(expires_ms) ? Math.max(1, Math.round((expires_ms - created_ms) / DAY_MS)) : ''
 
-const rotate = ({ name, tokens }) => ask({
-  title: `New token for ${name}`,
-  action: 'Create token',
-  fields: [
-    { name: 'days', label: 'Days until it expires', type: 'number', min: 1, placeholder: 'never',
-      value: lifetimeOf(tokens.at(-1)) },
-    { name: 'former', label: 'The current tokens', when: () => tokens.length > 0, options: [
-      ['keep', 'stay valid until you revoke them'],
-      ['revoke', 'are revoked now, which disconnects their clients'],
-    ] },
-  ],
-  run: async ({ days, former }) => {
-    const { token, hashes } = await newToken(name)
-    await call('UserService/AlterUser', {
-      name,
-      add_tokens: [{ ...hashes, expires_ms: days ? Date.now() + days * DAY_MS : 0 }],
-      revoke_tokens: former === 'revoke' ? tokens.map(({ id }) => id) : [],
-    })
-    page.draw()
-    showToken(name, token)
-  },
-})
+/** @param {Message} user */
+function rotate({ name, tokens }) {
+  // All attempts add the same token.
+  const digits = randomHex(16)
+  askToChange({
+    title: `New token for ${name}`,
+    action: 'Create token',
+    kind: 'go',
+    fields: [
+      { name: 'days', label: 'Days until it expires', type: 'number', min: 1, placeholder: 'never',
+        value: lifetimeOf(tokens.at(-1)) },
+      { name: 'former', label: 'The current tokens', when: () => tokens.length > 0, options: [
+        ['keep', 'stay valid until you revoke them'],
+        ['revoke', 'are revoked now, which disconnects their clients'],
+      ] },
+    ],
+    changeOf: async ({ days, former }) => {
+      const { id, hashes } = await tokenOf(name, digits)
+      /** @type {Message[]} */
+      const revoked = former === 'revoke'
+        ? (await listUsers()).find(user => user.name === name)?.tokens ?? []
+        : []
+      return { alter_user: {
+        name,
+        add_tokens: [{ ...hashes, expires_ms: days ? Date.now() + Number(days) * DAY_MS : 0 }],
+        revoke_tokens: revoked.map(token => token.id).filter(other => other !== id),
+      } }
+    },
+    done: async () => {
+      page.draw()
+      showToken(name, (await tokenOf(name, digits)).token)
+    },
+  })
+}
 
-const revokeToken = (name, { id, created_ms }) => ask({
+/** @type {(name: string, token: Message) => void} */
+const revokeToken = (name, { id, created_ms }) => askToChange({
   title: `Revoke the token ${id} of ${name}?`,
-  text: `It was created on ${date(created_ms)}. Clients that still use it are disconnected.`,
+  text: `It was created on ${date(created_ms)}.`,
   action: 'Revoke',
-  kind: 'no',
-  run: async () => {
-    await call('UserService/AlterUser', { name, revoke_tokens: [id] })
-    page.draw()
-  },
+  changeOf: () => ({ alter_user: { name, revoke_tokens: [id] } }),
+  done: page.draw,
 })
 
-const remove = name => ask({
+/** @param {string} name */
+const remove = name => askToChange({
   title: `Delete the user ${name}?`,
-  text: 'Its tokens and permissions are deleted permanently, and its clients are disconnected. '
-    + 'Its topics and groups stay.',
-  fields: [{ name: 'routes', label: 'If bindings or dead-letter routes depend on it', options: [
-    ['ROUTE_ACTION_UNSPECIFIED', 'list them, and do not delete the user'],
-    ['ROUTE_ACTION_UNBIND', 'remove them'],
-    ['ROUTE_ACTION_KEEP', 'keep them'],
-  ] }],
+  text: 'Its clients are disconnected. Its topics and groups stay.',
+  fields: [ROUTES],
   confirmation: name,
   action: 'Delete',
-  kind: 'no',
-  run: async ({ routes }) => {
-    await call('UserService/DeleteUser', { name, routes })
-    page.draw()
-  },
+  changeOf: ({ routes }) => ({ delete_user: { name, routes } }),
+  done: page.draw,
 })
 
+/** @param {Message} user */
 const setQuota = ({ name, quota }) => ask({
   title: `Quota of ${name} on each node`,
   action: 'Save',
   fields: [...LIMITS, ...SIZE_LIMITS].map(([field, label, unit]) =>
-    ({ name: field, label, type: 'number', min: 0, step: 'any', placeholder: 'no limit',
-      value: quota?.[field] / unit || '' })),
+    ({ name: field, label, type: 'number', min: 0, step: unit > 1 ? 'any' : 1,
+      placeholder: 'no limit', value: quota?.[field] / unit || '' })),
   run: async values => {
     const quota = Object.fromEntries([...LIMITS, ...SIZE_LIMITS]
-      .map(([field, , unit]) => [field, Math.round(values[field] * unit)]))
+      .map(([field, , unit]) => [field, Math.round(Number(values[field]) * unit)]))
     await call('UserService/AlterUser', { name, quota })
     page.draw()
   },
 })
 
-// Gives a user another permission.
+/** @param {string} name */
 const grant = name => ask({
   title: `New permission for ${name}`,
   action: 'Grant',
   fields: [
-    { name: 'permission', label: 'Permission', options: PERMISSIONS.map(permission =>
-      [permission, LABELS[permission] ?? WITHOUT_NAMES[permission]]) },
-    { name: 'of', label: 'Names or patterns', placeholder: 'orders*' },
+    { name: 'permission', label: 'Permission',
+      options: Object.entries({ ...LABELS, ...WITHOUT_NAMES }) },
+    { name: 'of', label: 'Names or patterns', placeholder: 'orders*', required: true,
+      when: ({ permission = '' }) => permission in LABELS },
   ],
-  run: async ({ permission, of }) => {
-    const names = permission in WITHOUT_NAMES ? [''] : of.split(/[\s,]+/).filter(Boolean)
-    await call('UserService/AlterUser',
-      { name, grant: names.map(name => ({ permission: valueOf(permission), name })) })
+  run: async ({ permission = '', of }) => {
+    const names = permission in LABELS ? namesIn(of) : ['']
+    if (names.length === 0) throw new Error('Enter a name, or a pattern like orders*.')
+    await call('UserService/AlterUser', { name, grant: grantsOf(permission, names) })
     page.draw()
   },
 })
 
-const revoke = (name, revoked) => ask({
-  title: `Revoke ${nameOf(revoked.permission)} ${revoked.name} from ${name}?`,
+/** @type {(name: string, revoked: Message) => void} */
+const revoke = (name, revoked) => askToChange({
+  title: `Revoke ${textOf(revoked)} from ${name}?`,
   action: 'Revoke',
-  kind: 'no',
-  preview: async () => ['Open streams of this user end at once, on all nodes.'],
-  run: async () => {
-    await call('UserService/AlterUser', { name, revoke: [revoked] })
-    page.draw()
-  },
+  fields: [ROUTES],
+  changeOf: ({ routes }) => ({ alter_user: { name, revoke: [revoked], routes } }),
+  done: page.draw,
 })
 
-// Returns the screen of a cluster in which everybody may do everything.
+/**
+ * Returns the time at which the last of a user's tokens expires.
+ * @param {Message[]} tokens
+ */
+function expiry(tokens) {
+  if (tokens.length === 0) return ''
+  const ms = Math.max(...tokens.map(({ expires_ms }) => Number(expires_ms) || Infinity))
+  if (ms === Infinity) return h('span.dim', {}, 'never')
+  if (ms < Date.now()) return h('span.bad', {}, 'expired')
+  return h('span', { class: ms - Date.now() < 14 * DAY_MS && 'warn' }, date(ms))
+}
+
+/**
+ * Returns the usage of all nodes together, with the limits, which apply to each node.
+ * @param {Message} user
+ */
+function usage({ name, quota }) {
+  const used = [
+    rateOf('quipu_user_written_bytes_total', { user: name }),
+    rateOf('quipu_user_read_bytes_total', { user: name }),
+    sumOf('quipu_user_connections', { user: name }),
+    sumOf('quipu_user_calls', { user: name }),
+  ]
+  return LIMITS.map(([field, , unit], n) => {
+    const show = unit > 1 ? bandwidth : count, limit = Number(quota?.[field])
+    return [show(used[n]), limit > 0 && h('div.dim', {}, `${show(limit)} per node`)]
+  })
+}
+
+/** @param {Message} user */
+const row = user => ({
+  ...mayChange('admin') && opens(user.name === page.picked,
+    () => { page.picked = user.name === page.picked ? null : user.name }),
+  cells: [
+    [h('b', {}, user.name),
+      Boolean(rateOf('quipu_user_throttled_seconds_total', { user: user.name })) &&
+        h('div.warn', {}, 'throttled')],
+    user.grants.map((/** @type {Message} */ { permission, name }) =>
+      h('span.tag', {}, h('i', {}, nameOf(permission)), name && ` ${name}`)),
+    ...usage(user),
+    [...user.tokens.map((/** @type {Message} */ { id }) => id), ...user.identities]
+      .map(login => h('div', {}, login)),
+    expiry(user.tokens),
+  ],
+})
+
+/** @param {Message} user */
+const actions = user => [
+  h('h2', {}, `Permissions of ${user.name}`),
+  h('div.row', {},
+    user.grants.map((/** @type {Message} */ grant) =>
+      button(`Revoke ${textOf(grant)}…`, () => revoke(user.name, grant), 'no')),
+    button('Quota…', () => setQuota(user)), button('Grant…', () => grant(user.name), 'go')),
+  h('h2', {}, `Logins of ${user.name}`),
+  h('div.row', {},
+    user.tokens.map((/** @type {Message} */ token) =>
+      button(`Revoke token ${token.id}…`, () => revokeToken(user.name, token), 'no')),
+    button('Rotate token…', () => rotate(user), 'go'), h('span.grow'),
+    button('Delete user…', () => remove(user.name), 'no')),
+]
+
 const withoutUsers = () => [
   h('h1', {}, 'Users', h('small', {}, 'none')),
   h('p', {}, 'This cluster has no TLS, so it has no users, and everybody may do everything.'),
@@ -206,62 +255,22 @@ const withoutUsers = () => [
 export async function users() {
   let users
   try {
-    users = (await callPages('UserService/ListUsers')).users
+    users = await listUsers()
   } catch (error) {
-    if (error.code === 'failed_precondition') return withoutUsers()
+    if (hasCode(error, 'failed_precondition')) return withoutUsers()
     throw error
   }
-  const refused = problems().findings.filter(({ about }) => about[0].startsWith('client '))
+  const refused = verdict().findings.filter(({ about }) => about[0]?.startsWith('client '))
   const picked = users.find(({ name }) => name === page.picked)
-  const expires = ({ expires_ms }) => Number(expires_ms)
-    ? h('span', { class: expires_ms - Date.now() < 14 * DAY_MS && 'warn' }, date(expires_ms))
-    : h('span.dim', {}, 'never')
-  const tag = grant =>
-    h('span.tag', {}, h('i', {}, nameOf(grant.permission)), grant.name && ` ${grant.name}`)
-  // The usage is that of all nodes together, and a limit applies to each node.
-  const usage = ({ name, quota }) => {
-    const user = { user: name }, perSecond = bytes => `${size(bytes)}/s`
-    const used = [
-      rateOf('quipu_user_written_bytes_total', user),
-      rateOf('quipu_user_read_bytes_total', user),
-      sumOf('quipu_user_connections', user),
-      sumOf('quipu_user_calls', user),
-    ]
-    return LIMITS.map(([field, , unit], n) => {
-      const show = unit > 1 ? perSecond : count, limit = Number(quota?.[field])
-      return [show(used[n]), limit > 0 && h('div.dim', {}, `${show(limit)} per node`)]
-    })
-  }
-  const row = user => ({
-    ...opens(user === picked, () => { page.picked = user === picked ? null : user.name }),
-    cells: [
-      [h('b', {}, user.name),
-        rateOf('quipu_user_throttled_seconds_total', { user: user.name }) > 0 &&
-          h('div.warn', {}, 'throttled')],
-      user.grants.map(tag), ...usage(user),
-      [...user.tokens.map(({ id }) => id), ...user.identities].join(' '),
-      user.tokens.slice(-1).map(expires),
-    ],
-  })
   return [
-    h('h1', {}, 'Users', h('small', {}, count(users.length)), h('span.grow'),
-      button('New user', create, 'go')),
-    refused.length > 0 && [h('h2', {}, 'Refused in the last hour'),
-      refused.map(({ about, what, remedy }) =>
-        h('div.note', {}, h('b', {}, about[0]), ' ', withCommands(what),
-          h('div.dim', {}, withCommands(remedy))))],
-    table([['User'], ['May', 'w'], ['Writes', 'n'], ['Reads', 'n x'], ['Connections', 'n x'],
-      ['Calls', 'n x'], ['Logins', 'm x'], ['Expires', 'x']], users.map(row)),
-    picked && [h('h2', {}, `Permissions of ${picked.name}`), h('div.row', {},
-      picked.grants.map(grant =>
-        button(`Revoke ${nameOf(grant.permission)} ${grant.name}…`,
-          () => revoke(picked.name, grant), 'no')),
-      button('Quota…', () => setQuota(picked)), button('Grant…', () => grant(picked.name), 'go'))],
-    picked && [h('h2', {}, `Logins of ${picked.name}`), h('div.row', {},
-      picked.tokens.map(token =>
-        button(`Revoke token ${token.id}…`, () => revokeToken(picked.name, token), 'no')),
-      button('Rotate token…', () => rotate(picked), 'go'), h('span.grow'),
-      button('Delete user…', () => remove(picked.name), 'no'))],
-    terminal("quipu user create shop --write 'orders*' > shop.token"),
+    h('h1', {}, 'Users',
+      h('small', {}, may('monitor') ? count(users.length) : 'you may see only your own user'),
+      h('span.grow'), mayChange('admin') && button('New user', create, 'go')),
+    refused.length > 0 && [h('h2', {}, 'Refused in the last hour'), refused.map(finding)],
+    table([['User', 'b'], ['May', 'w'], ['Writes', 'n'], ['Reads', 'n x'], ['Connections', 'n x'],
+      ['Calls', 'n x'], ['Logins', 'm x'], ['Tokens expire', 'x']], users.map(row),
+    'None yet, apart from the built-in administrator.'),
+    picked && mayChange('admin') && actions(picked),
+    terminal('quipu user list'),
   ]
 }
