@@ -4,14 +4,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quipu::proto::v1::FailoverRequest;
 use quipu::tls::TlsConfig;
-use quipu_testing::queues::create_group_of;
 use quipu_testing::tls::{self, admin_token, files, is_required};
-use quipu_testing::transactions::records;
 use quipu_testing::{Addresses, Cluster, Node, program, temp_dir};
 use tokio::process::Command;
 
+use crate::logins::Company;
 use crate::programs::{expect_success, shell};
 
 /// Each step of a script has its own time limit, so this one is only for a browser that hangs.
@@ -55,26 +53,45 @@ async fn run_on_cluster(node_count: u64, scripts: &[&str]) {
     }
 }
 
+#[tokio::test]
+async fn the_logic_of_the_console_works_without_a_browser() {
+    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/console/*.test.js");
+    let output = shell("console", r#"node --test "$1""#, TIMEOUT, |shell| _ = shell.arg(tests));
+    expect_success("node --test", &output.await);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn people_do_their_work_in_the_console() {
-    run_on_cluster(3, &["console.js"]).await;
+    run_on_cluster(1, &["console.js"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_console_makes_the_changes_that_it_shows_and_that_its_user_may_make() {
+    run_on_cluster(1, &["changes.js", "permissions.js"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_or_unknown_state_does_not_look_healthy() {
+    run_on_cluster(3, &["health.js"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_login_signs_in_to_the_console() {
+    let company = Company::start().await;
+    run_with("logins.js", &[&company.node], &company.tls, &company.variables()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_switches_over_and_fails_over_in_the_console() {
     tls::require();
-    let mut clusters = [Cluster::new(1), Cluster::new(1)];
+    let mut clusters = [Cluster::new(1), Cluster::new(1), Cluster::new(1)];
     let servers = clusters.each_ref().map(|cluster| cluster.servers().remove(0));
     for (side, name) in ["hq", "dr"].into_iter().enumerate() {
         clusters[side].node(1).set(&format!("--cluster-name={name}"));
         clusters[side].node(1).set(&format!("--standby-peer={}", servers[1 - side]));
         clusters[side].start_all().await;
     }
-    let client = clusters[0].client();
-    client.call(FailoverRequest { is_partial: true, validate_only: false }).await.unwrap();
-    clusters[0].create_topic(1, 1).await;
-    create_group_of(&client, "billing", &["orders"]).await;
-    client.call(records("orders", Some(0), &["copied-record".to_owned()])).await.unwrap();
+    clusters[2].start_all().await;
     let nodes = Vec::from_iter(clusters.iter().flat_map(Cluster::iter));
     run("standby.js", &nodes, &tls::of_nodes()).await;
 }

@@ -44,7 +44,7 @@ pub(crate) struct Company {
     pub(crate) node: Node,
     pub(crate) issuer: Issuer,
     pub(crate) admin: Client,
-    tls: TlsConfig,
+    pub(crate) tls: TlsConfig,
     token: Token,
     root: TempDir,
 }

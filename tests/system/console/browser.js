@@ -20,6 +20,8 @@ const PIDS = process.env.PIDS.split(' ').map(Number)
 const [NODE] = NODES
 const PHONE = { width: 390, height: 800 }
 const DESKTOP = { width: 1280, height: 800 }
+// A name of this machine. Unlike its address, the browser does not trust it without TLS.
+const HOST = 'log-1'
 // The limit of each wait. Only a test that fails takes this long.
 const TIMEOUT_MS = Number(process.env.TIMEOUT_MS ?? 120_000)
 // The browser reports each failed request as an error. Tests provoke them.
@@ -38,7 +40,7 @@ function test(name, run, { token = TOKEN, ...options } = {}) {
   runner.test(name, async () => {
     const browser = await (launched ??= chromium.launch({
       executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
-      args: ['--disable-background-networking'],
+      args: ['--disable-background-networking', `--host-resolver-rules=MAP ${HOST} 127.0.0.1`],
     }))
     const origins = token === null ? [] : NODES.map(origin =>
       ({ origin, localStorage: [{ name: 'token', value: token }] }))
@@ -144,10 +146,30 @@ async function until(check) {
   assert.fail(`this has not become true: ${check}`)
 }
 
+// Stops processes as a frozen machine would, until `action` has ended.
+async function whileFrozen(pids, action) {
+  pids.forEach(pid => process.kill(pid, 'SIGSTOP'))
+  try {
+    await action()
+  } finally {
+    pids.forEach(pid => process.kill(pid, 'SIGCONT'))
+  }
+}
+
+const createTopic = (name, partition_count = 1, config = {}) =>
+  call('TopicService/CreateTopic', { name, partition_count, config })
+
+// Creates a group that starts at the first record, or a queue that owns its topic.
+const createGroup = (name, topics, more = {}) => call('GroupService/CreateGroup',
+  { name, topics, start: { boundary: 'LOG_BOUNDARY_EARLIEST' }, ...more })
+const createQueue = (name, more = {}) => call('GroupService/CreateGroup',
+  { name, mode: 'GROUP_MODE_QUEUE', own_topic: { partition_count: 1 }, ...more })
+
 const numbered = (prefix, start, end) =>
   Array.from({ length: end - start }, (_, n) => `${prefix}${start + n}`)
 
 module.exports = {
-  DESKTOP, NODE, NODES, PHONE, PIDS, PROGRAM, TIMEOUT_MS, TOKEN,
-  call, createUser, numbered, partsOf, produce, test, until,
+  DESKTOP, HOST, NODE, NODES, PHONE, PIDS, PROGRAM, TIMEOUT_MS, TOKEN,
+  call, createGroup, createQueue, createTopic, createUser, numbered, partsOf, produce, test, until,
+  whileFrozen,
 }

@@ -1,48 +1,91 @@
-// Switches over and fails over in the console. NODE is the standby, and PEER its primary.
+// Switches over and fails over in the console. The nodes are the primary `hq`, its standby `dr`,
+// and a third cluster for a link. The tests build on each other.
 
 const assert = require('node:assert/strict')
-const { chromium } = require('playwright-core')
+const fs = require('node:fs')
+const {
+  NODES, PIDS, call, createGroup, createQueue, createTopic, createUser, numbered, produce, test,
+  until, whileFrozen,
+} = require('./browser.js')
 
-const { NODES, TOKEN } = process.env
-const [PEER, NODE] = NODES.split(' ')
+const [HQ, DR, EDGE] = NODES
 
-async function main() {
-  const browser = await chromium.launch({
-    executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium',
-    args: ['--disable-background-networking'],
-  })
-  try {
-    const page = await (await browser.newContext({ ignoreHTTPSErrors: true })).newPage()
-    page.setDefaultTimeout(120_000)
-    const errors = []
-    page.on('pageerror', error => errors.push(error.message))
-    await page.addInitScript(token => { localStorage.token = token }, TOKEN)
-    const button = name => page.getByRole('button', { name, exact: true })
-    const row = text => page.getByRole('row').filter({ hasText: text }).waitFor()
-
-    await page.goto(`${NODE}/#topic/orders`)
-    await page.getByText('copied-record').first().waitFor()
+test('a standby shows what it has copied, and offers no change', async parts => {
+  const { page, heading, open, row } = parts
+  await call('StandbyService/Failover', { is_partial: true })
+  await createTopic('orders')
+  await createGroup('billing', ['orders'])
+  await createQueue('jobs')
+  await produce('orders', 0, numbered('order', 0, 100))
+  await open('topic/orders', DR)
+  await row('order99').waitFor()
+  for (const [screen, name] of [['group', 'billing'], ['queue', 'jobs']]) {
+    await open(`${screen}/${name}`, DR)
+    await heading(name)
     await page.getByText('This cluster is a standby').waitFor()
-    await page.goto(`${NODE}/#groups`)
-    await row('billing')
-    await page.goto(`${NODE}/#standby`)
-    await row(/dr \(this one\)\s*standby\s*ready/)
-    await button('Switch over…').click()
-    await button('Switch over').click()
-    await row(/dr \(this one\)\s*primary/)
-
-    await page.goto(`${PEER}/#standby`)
-    await row(/hq \(this one\)\s*standby\s*ready/)
-    await button('Fail over…').click()
-    await page.getByText('may be missing').waitFor()
-    await page.getByLabel('to confirm').fill('hq')
-    await button('Fail over').click()
-    await row(/hq \(this one\)\s*primary/)
-    await row(/^dr\s*standby\s*ready/)
-    assert.deepEqual(errors, [])
-  } finally {
-    await browser.close()
+    assert.deepEqual(await page.locator('main button', { hasNotText: /^Cop/ }).allInnerTexts(), [])
   }
-}
+})
 
-main()
+test('the user of a link sees only its topics, although the standby reads all', async parts => {
+  const { page, open } = parts
+  const token = await createUser('edge', 'read orders*', 'group link.*')
+  const access = { ca: fs.readFileSync(process.env.CA, 'utf8'), token }
+  await call('LinkService/CreateLink',
+    { name: 'hq', servers: [HQ, DR].map(node => new URL(node).host), topics: ['orders'], access },
+    { node: EDGE })
+  await page.addInitScript(token => { localStorage.token = token }, token)
+  await open('topics')
+  assert.deepEqual(await page.locator('tbody td:first-child').allInnerTexts(), ['orders'])
+}, { token: null })
+
+test('a switchover is shown as running after its dialog has closed', async parts => {
+  const { page, button, open, row, submit } = parts
+  const { promise: isReleased, resolve: release } = Promise.withResolvers()
+  await page.route(/Switchover$/, route => isReleased.then(() => route.continue()))
+  await open('standby', DR)
+  await row(/dr \(this one\)\s*standby\s*ready/).waitFor()
+  await button('Switch over…').click()
+  await button('Switch over').click()
+  await submit(/^(Close|Cancel)$/)
+  await page.getByText('A switchover is in progress.').waitFor()
+  release()
+  await row(/dr \(this one\)\s*primary/).waitFor()
+})
+
+test('a failover advises a switchover while the primary answers', async parts => {
+  const { button, dialog, open, row } = parts
+  await open('standby')
+  await row(/hq \(this one\)\s*standby\s*ready/).waitFor()
+  await button('Fail over…').click()
+  await dialog.getByText('dr answers. Switch over instead').waitFor()
+})
+
+test('a silent primary needs attention, and a failover happens once', async parts => {
+  const { page, button, dialog, field, loseResponse, open, row } = parts
+  await open('standby')
+  await whileFrozen([PIDS[1]], async () => {
+    await row(/^dr\s*silent/).waitFor()
+    await page.locator('nav small[title="needs attention"]').waitFor()
+    await button('Fail over…').click()
+    await dialog.getByText('may be missing').waitFor()
+    await field('to confirm').fill('hq')
+    await loseResponse(/Failover$/)
+    await button('Fail over').click()
+    await dialog.getByText('hq is the primary already').waitFor()
+    assert.ok(await button('Fail over').isDisabled())
+    await button('Cancel').click()
+  })
+  await row(/hq \(this one\)\s*primary/).waitFor()
+  await row(/^dr\s*standby\s*ready/).waitFor()
+})
+
+test('a link does not count the offsets that a failover has skipped', async ({ open, row }) => {
+  await produce('orders', 0, numbered('order', 100, 111))
+  await until(async () => {
+    const { partitions } = await call('LinkService/DescribeLink', { name: 'hq' }, { node: EDGE })
+    return partitions[0]?.end_offset > 1e9
+  })
+  await open('links', EDGE)
+  await row(/^orders.*live1111none/).waitFor()
+})
