@@ -35,8 +35,8 @@ export const header = () => h('header', {},
     'aria-label': 'Find a name, or go to a record',
     oninput: find,
   })),
-  isSignedIn() && [h('span.user.x', { title: 'Your user' }, page.cluster && user.name),
-    button('Sign out', signOut)])
+  page.cluster && user.name && h('span.user.x', { title: 'Your user' }, user.name),
+  isSignedIn() && button('Sign out', signOut))
 
 /** @param {string} screen */
 export const navigation = screen => h('nav', {}, Object.entries(SECTIONS)
