@@ -13,8 +13,7 @@ import { between, minute, some, sum } from './text.js'
  * @typedef {object} Counts
  * @property {string} subject Changes with the topic and its partitions.
  * @property {number} dueMs The time of the next count.
- * @property {Map<number, number>} before The number of records before each time.
- * @property {{at: number, records: number}[]} bars
+ * @property {{at: number, start: number, records: number}[]} bars `start` counts earlier records.
  * @property {string} [failure]
  */
 
@@ -37,7 +36,7 @@ export function activity({ name, id, partitions }) {
     return h('p.dim', {}, 'The graph needs a leader in each partition.')
   }
   const subject = `${id} ${partitions.length}`
-  if (counts?.subject !== subject) counts = { subject, dueMs: 0, before: new Map(), bars: [] }
+  if (counts?.subject !== subject) counts = { subject, dueMs: 0, bars: [] }
   if (Date.now() >= counts.dueMs) countMinutes(name, counts)
   if (counts.failure) return h('p.dim', {}, `The graph is not available: ${counts.failure}`)
   return graph(name, counts.bars)
@@ -50,21 +49,30 @@ export function activity({ name, id, partitions }) {
  */
 async function countMinutes(topic, counts) {
   counts.dueMs = Infinity
-  const start = Math.floor(Date.now() / MINUTE_MS - MINUTES + 1) * MINUTE_MS
-  const times = Array.from({ length: MINUTES }, (_, n) => start + n * MINUTE_MS)
+  const first = Math.floor(Date.now() / MINUTE_MS - MINUTES + 1) * MINUTE_MS
   /** @type {(spec: Message) => Promise<number>} */
   const lookUp = async spec => sum((await call('LogService/ListOffsets', { topic, spec })).offsets,
     (/** @type {Message} */ { offset, skips }) => between(0, offset, skips))
+  /** @param {number} at */
+  const countBefore = async at => counts.bars.find(bar => bar.at === at)?.start
+    ?? lookUp({ append_time_ms: at, allow_future_time: true })
+  /**
+   * Returns the bars from a time on, given the numbers of records before and after them. Halving
+   * the time saves the look-ups for idle minutes.
+   * @type {(at: number, minutes: number, start: number, end: number) => Promise<Counts['bars']>}
+   */
+  const barsOf = async (at, minutes, start, end) => {
+    if (minutes === 1) return [{ at, start, records: Math.max(0, end - start) }]
+    const half = Math.floor(minutes / 2)
+    const middleMs = at + half * MINUTE_MS
+    const middle = start === end ? start : await countBefore(middleMs)
+    return [...await barsOf(at, half, start, middle),
+      ...await barsOf(middleMs, minutes - half, middle, end)]
+  }
   try {
-    const before = new Map()
-    for (const at of times) {
-      before.set(at, counts.before.get(at)
-        ?? await lookUp({ append_time_ms: at, allow_future_time: true }))
-    }
+    const start = await countBefore(first)
     const end = await lookUp({ boundary: 'LOG_BOUNDARY_LATEST' })
-    counts.before = before
-    counts.bars = times.map(at =>
-      ({ at, records: Math.max(0, (before.get(at + MINUTE_MS) ?? end) - before.get(at)) }))
+    counts.bars = await barsOf(first, MINUTES, start, end)
     counts.failure = undefined
   } catch (error) {
     counts.failure = messageOf(error)

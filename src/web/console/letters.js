@@ -42,7 +42,8 @@ export function deadLetters(queue, offsets) {
   const total = sum(offsets, offset => Number(offset.dead_letters ?? 0))
   const command = terminal('quipu queue dead-letters', [group], { '--each': true })
   const maySettle = mayChange('group', group)
-  const redriveAll = maySettle && button('Redrive all…', () => settle('Redrive', { group }))
+  const redriveAll = maySettle
+    && h('div.row', {}, button('Redrive all…', () => settle('Redrive', { group })))
   if (total === 0) {
     forget()
     return [h('p.dim', {}, offsets.some(({ error }) => error)
@@ -53,7 +54,7 @@ export function deadLetters(queue, offsets) {
     return [
       h('p.dim', {}, `To list the ${some(total, 'dead letter')}, you need the permissions to use `
         + 'the queue and to read its topics.'),
-      h('div.row', {}, redriveAll),
+      redriveAll,
     ]
   }
   if (listing?.id !== id) forget()
@@ -65,10 +66,11 @@ export function deadLetters(queue, offsets) {
     h('div.notes', {}, [...new Set(failures.values().map(messageOf))].map(message =>
       h('div.note.bad', { role: 'alert' }, 'The list can be outdated: ', withCommands(message)))),
     errorTable(listing, total),
+    redriveAll,
     error !== undefined && [
       h('h2', {}, 'Dead letters with the selected error'),
       maySettle && h('div.row', {},
-        button('Redrive…', () => settle('Redrive', filter), 'go'), redriveAll,
+        button('Redrive…', () => settle('Redrive', filter), 'go'),
         h('span.grow'), button('Drop…', () => settle('Drop', filter), 'no')),
       letterTable(listing, group, maySettle),
     ],
@@ -91,8 +93,9 @@ function errorTable(listing, total) {
   return h('div.notes', {},
     table([['Records', 'n'], ['Error', 'w m'], ['First', 'x'], ['Last', 'x']], rows, ''),
     !isComplete && h('p.dim', {}, `Counting… ${count(counted)} of ${count(total)} so far.`),
-    hidden.length > 0 && h('div.row.dim', {},
-      `Not shown: ${some(hidden.length, 'rarer error')}.`, button('Show more errors', showMore)),
+    hidden.length > 0 && h('div.row', {},
+      h('span.dim', {}, `Not shown: ${some(hidden.length, 'further error')}.`),
+      button('Show more errors', showMore)),
     others > 0 && h('p.dim', {},
       `${some(others, 'dead letter')} with yet other errors are listed only by the command below.`))
 }
@@ -112,7 +115,8 @@ function letterTable(listing, group, maySettle) {
     return {
       facts: [
         ['Error', h('div.m.field', {}, errorText(letter.error))],
-        ['Failures', [`${count(letter.failures)}, from `, time(letter.first_failed_ms), ' to ',
+        ['Failures', [count(letter.failures),
+          letter.failures > 1 ? [', from ', time(letter.first_failed_ms), ' to '] : ', at ',
           time(failed_ms)]],
       ],
       actions: [

@@ -40,7 +40,7 @@ const RESPONSE_RECORDS = 500
 // The factor by which the number of offsets changes from one request to the next.
 const WIDENING = 4
 // Without TLS, a browser opens only six connections to a server, and the calls need some.
-const REQUESTS_MAX = 3
+const REQUESTS_MAX = globalThis.location?.protocol === 'https:' ? 8 : 3
 const ATTEMPTS = 3
 const BACKOFF_MS = 200
 
@@ -140,10 +140,11 @@ export function joinPages(page, newer) {
     const start = old && old.end >= range.start ? old.start : range.start
     covered.set(partition, { start, end: range.end })
   }
+  const lasting = [...page.failures].filter(([, error]) => !isTemporary(error))
   const joined = {
     records: [],
     covered,
-    failures: newer.failures,
+    failures: new Map([...lasting, ...newer.failures]),
     heldBack: new Map([...page.heldBack, ...newer.heldBack]),
     hasUnreadable: page.hasUnreadable || newer.hasUnreadable,
   }

@@ -4,6 +4,7 @@
 // from them. So it shows the newest records at any rate, and needs no repair after a pause.
 
 import { call, CallError, isTemporary, messageOf } from './calls.js'
+import { parseTime } from './input.js'
 import { emptyPage, joinPages, readPage } from './paging.js'
 import { clamp, isIn, parsePosition, positionText } from './position.js'
 import { between, count, some, sum } from './text.js'
@@ -30,7 +31,8 @@ import { idOf, toBytes } from './values.js'
  * @property {string} [before] The position at which this page ends.
  * @property {string} [after] The position at which this page begins.
  *
- * @typedef {{kind: 'newest' | 'earliest' | 'invalid'}
+ * @typedef {{kind: 'newest' | 'earliest'}
+ *   | {kind: 'invalid', message: string}
  *   | {kind: 'offset', offset: number}
  *   | {kind: 'position', position: Position}
  *   | {kind: 'age' | 'time', ms: number, isEventTime: boolean, text: string}} Start
@@ -54,8 +56,14 @@ export function parseStart(from = '') {
   const isEventTime = from.startsWith('event:')
   const age = /^\d+[smhd]$/.test(text) && parseInt(text) * (AGES[text.slice(-1)] ?? NaN)
   if (age) return { kind: 'age', ms: Date.now() - age, isEventTime, text }
-  const ms = /^\d{4}-/.test(text) ? Date.parse(text) : NaN
-  return Number.isNaN(ms) ? { kind: 'invalid' } : { kind: 'time', ms, isEventTime, text }
+  try {
+    return { kind: 'time', ms: parseTime(text).getTime(), isEventTime, text }
+  } catch (error) {
+    const advice = /^\d{4}-/.test(text)
+      ? messageOf(error)
+      : 'Use earliest, an offset, an age like 15m, a time or a position.'
+    return { kind: 'invalid', message: `Invalid start “${from}”. ${advice}` }
+  }
 }
 
 export class Reading {
@@ -176,6 +184,12 @@ export class Reading {
    */
   async update(topic = this.topic) {
     const known = this.leaderless
+    const hasGrown = topic.partitions.length > this.topic.partitions.length
+    if (hasGrown && this.options.partition === 'key') {
+      // The key can have another partition now.
+      this.stop()
+      this.#needsLoad = true
+    }
     this.topic = topic
     const { leaderless } = this
     this.#removeDeleted()
@@ -220,7 +234,7 @@ export class Reading {
     const { before, after, partition } = this.options
     const cursor = this.#cursor()
     this.#check(cursor)
-    if (partition === 'key') this.selected ??= await partitionsOfKey(query)
+    if (partition === 'key') this.selected = await partitionsOfKey(query)
     const omitted = this.leaderless
     this.#starts = await this.#findStarts(query)
     const parts = this.parts.filter(part => !omitted.includes(part.partition)).map(part => {
@@ -243,12 +257,10 @@ export class Reading {
 
   /** @param {Position | null} cursor */
   #check(cursor) {
-    const { before, after, partition, from, key } = this.options
+    const { before, after, partition, key } = this.options
     /** @param {string} message */
     const refusal = message => new CallError('invalid_argument', message)
-    if (this.start.kind === 'invalid') {
-      throw refusal(`Invalid start “${from}”: use earliest, an offset, an age or a time.`)
-    }
+    if (this.start.kind === 'invalid') throw refusal(this.start.message)
     if ((before || after) && !cursor) throw refusal('The address has an invalid position.')
     for (const position of [cursor, this.start.kind === 'position' && this.start.position]) {
       if (position && position.topicId && position.topicId !== this.topic.id) {

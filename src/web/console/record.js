@@ -71,7 +71,8 @@ function valueView(place, value, redraw) {
       h('span.dim.grow', {}, facts.filter(Boolean).join(' · ')),
       h('span', { 'data-key': format }, copyButton(() => render(value, format).text)),
       button('Download', () => download(place, value))),
-    isCut && h('div.row.dim', {}, 'This is only the beginning.', button('Show all', showAll)),
+    isCut && h('div.row', {},
+      h('span.dim', {}, 'This is only the beginning.'), button('Show all', showAll)),
     h('pre', { 'data-key': format }, text),
   ]
 }

@@ -153,14 +153,16 @@ function neighbors(reading) {
  * @param {Reading} reading
  */
 function coverage(reading) {
-  const { isSearch, missed, page: { records } } = reading
+  const { isSearch, page: { records, failures } } = reading
   if (!reading.isLoaded) {
     if (reading.failure) return link('Show the newest records', 'topic', reading.topic.name)
     if (!isSearch) return 'Reading…'
     const found = records.length > 0 ? ' These matches are not final.' : ''
     return `Searching… ${some(reading.examined, 'record')} examined.${found}`
   }
+  if (records.length === 0 && failures.size > 0) return 'The records cannot be read.'
   const rest = neighbors(reading)
+  const missed = Math.min(reading.missed, reading.older)
   const isAll = rest.length === 0 && !reading.hasHoles
   const noun = isSearch ? 'matching record' : 'record'
   const number = records.length === 0 ? `No ${noun}s` : some(records.length, noun)
@@ -171,7 +173,7 @@ function coverage(reading) {
     records.length > 1 ? `, the ${reading.isNewestFirst ? 'newest' : 'oldest'} first.` : '.',
     // Compaction and aborted transactions leave offsets without records.
     rest.length > 0 && [isSearch ? ' More can be among ' : ' Not shown: up to ', links, '.'],
-    missed > 0 && ` ${isSearch ? 'Some matches' : `Up to ${count(missed)} of them`} arrived `
+    missed > 0 && ` ${isSearch ? 'Some matches' : `Up to ${count(missed)}`} arrived `
       + 'faster than this page could show them.',
     reading.options.partition === 'key'
       && ' Records that their producers have placed in other partitions are left out.',
@@ -245,14 +247,14 @@ function form({ topic, options, start }, openedMs) {
     const values = /** @type {any} */ (Object.fromEntries(new FormData(event.target)))
     reportAt(event.target[values.start === 'time' ? 'time' : 'text'], () => go(topic.name, values))
   }
-  const partitions = [['', 'all partitions'], ['key', 'the partition of the key'],
+  const partitions = [['', 'all partitions'], ['key', "key's partition"],
     ...topic.partitions.map(({ index }) => [index, `partition ${index}`])]
   return h('form.row.selection', { onsubmit, novalidate: true },
     h('input', { name: 'text', type: 'search', value: contains, 'aria-label': 'Text',
-      placeholder: 'Text in keys, values and headers' }),
+      placeholder: 'Text in a record', title: 'Text in the key, the value or a header' }),
     h('input', { name: 'key', value: key, 'aria-label': 'Exact key', placeholder: 'Exact key' }),
     h('input', { name: 'filter', value: filter, 'aria-label': 'Filter',
-      placeholder: 'Filter, like value.total > 100' }),
+      placeholder: 'Filter: value.total > 9' }),
     select({ name: 'partition', 'aria-label': 'Partition' }, partitions, partition),
     select({ name: 'start', 'aria-label': 'Start' }, starts, choice),
     h('input', { name: 'offset', type: 'number', min: 0, 'aria-label': 'Offset', placeholder: '0',
@@ -269,7 +271,7 @@ function form({ topic, options, start }, openedMs) {
  */
 function command({ topic, options, start, selected, parts, isSearch }) {
   let from = options.from
-  if (start.kind === 'offset' || start.kind === 'position') {
+  if ((start.kind === 'offset' || start.kind === 'position') && parts.length > 0) {
     // The command refuses an offset that a partition does not have.
     const offsets = new Map(parts.map(({ partition, start }) => [partition,
       Math.min(start, topic.partitions[partition]?.high_watermark ?? start)]))
