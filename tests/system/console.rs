@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quipu::tls::TlsConfig;
 use quipu_testing::tls::{self, admin_token, files, is_required};
-use quipu_testing::{Addresses, Cluster, Node, program, temp_dir};
+use quipu_testing::{Addresses, Cluster, Node, program, seed, temp_dir};
 use tokio::process::Command;
 
 use crate::logins::Company;
@@ -41,6 +41,13 @@ async fn run_with(script: &str, nodes: &[&Node], tls: &TlsConfig, more: &[(&str,
 
 /// Starts a cluster with users, and runs scripts on it, one after the other.
 async fn run_on_cluster(node_count: u64, scripts: &[&str]) {
+    let (nodes, tls) = start_cluster(node_count);
+    for script in scripts {
+        run(script, &Vec::from_iter(nodes.iter()), &tls).await;
+    }
+}
+
+fn start_cluster(node_count: u64) -> (Cluster, TlsConfig) {
     let mut nodes = Cluster::new(node_count);
     let tls = files(nodes.root(), "tls");
     for node in nodes.iter_mut() {
@@ -48,9 +55,14 @@ async fn run_on_cluster(node_count: u64, scripts: &[&str]) {
         node.start();
     }
     nodes.iter_mut().for_each(Node::wait_until_ready);
-    for script in scripts {
-        run(script, &Vec::from_iter(nodes.iter()), &tls).await;
-    }
+    (nodes, tls)
+}
+
+/// Compares the view of records with `quipu consume`. Each round has the next seed.
+async fn compare_with_consume(rounds: u32) {
+    let (nodes, tls) = start_cluster(1);
+    let variables = [("SEED", seed().to_string()), ("ROUNDS", rounds.to_string())];
+    run_with("records-random.js", &Vec::from_iter(nodes.iter()), &tls, &variables).await;
 }
 
 #[tokio::test]
@@ -68,6 +80,27 @@ async fn people_do_their_work_in_the_console() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_makes_the_changes_that_it_shows_and_that_its_user_may_make() {
     run_on_cluster(1, &["changes.js", "permissions.js"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_of_records_and_dead_letters_lead_to_what_they_leave_out() {
+    run_on_cluster(1, &["records.js", "records-letters.js"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_name_a_partition_without_a_leader() {
+    run_on_cluster(3, &["records-outage.js"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_view_has_the_records_of_quipu_consume() {
+    compare_with_consume(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
+async fn the_view_has_the_records_of_quipu_consume_for_many_seeds() {
+    compare_with_consume(40).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
