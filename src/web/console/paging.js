@@ -7,7 +7,7 @@
 // Each partition needs requests of its own. One response for all of them could be full with the
 // records of one partition, and would fail if a single partition has no leader.
 
-import { CallError, isTemporary } from './calls.js'
+import { CallError, hasCode, isTemporary } from './calls.js'
 import { readLines } from './lines.js'
 import { clamp, parsePosition, positionText, rewind } from './position.js'
 import { between, sum } from './text.js'
@@ -140,11 +140,10 @@ export function joinPages(page, newer) {
     const start = old && old.end >= range.start ? old.start : range.start
     covered.set(partition, { start, end: range.end })
   }
-  const lasting = [...page.failures].filter(([, error]) => !isTemporary(error))
   const joined = {
     records: [],
     covered,
-    failures: new Map([...lasting, ...newer.failures]),
+    failures: newer.failures,
     heldBack: new Map([...page.heldBack, ...newer.heldBack]),
     hasUnreadable: page.hasUnreadable || newer.hasUnreadable,
   }
@@ -250,7 +249,9 @@ async function* scan({ topic, search, signal }, page, partition, { start, end },
     } catch (error) {
       if (next === end || room === 0) return yield { next, records }
       if (next > before) attempt = 1
-      if (signal.aborted || !isTemporary(error) || attempt === ATTEMPTS) throw error
+      // A read also fails if compaction overtakes it, and can then continue.
+      const mayPass = isTemporary(error) || hasCode(error, 'failed_precondition')
+      if (signal.aborted || !mayPass || attempt === ATTEMPTS) throw error
     }
     await new Promise(resolve => setTimeout(resolve, attempt * BACKOFF_MS))
   }

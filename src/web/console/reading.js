@@ -89,6 +89,8 @@ export class Reading {
   #starts = new Map()
   /** @type {number[]} The partitions that had no leader when the page was read. */
   #omitted = []
+  /** @type {Map<number, unknown>} The errors of that read, which new records do not resolve. */
+  #loadFailures = new Map()
   #needsLoad = true
   /** @type {AbortController | null} */
   #job = null
@@ -252,6 +254,7 @@ export class Reading {
     this.page = page
     this.isLoaded = true
     this.#omitted = omitted
+    this.#loadFailures = page.failures
     this.#needsLoad = [...page.failures.values()].some(isTemporary)
   }
 
@@ -304,7 +307,7 @@ export class Reading {
     this.missed += sum(parts, ({ partition, start, skips }) =>
       between(start, page.covered.get(partition)?.start ?? start, skips))
     this.deleted = 0
-    this.page = page
+    this.page = { ...page, failures: new Map([...this.#loadFailures, ...page.failures]) }
   }
 
   /** True if the page may lack records that are neither older nor newer. */

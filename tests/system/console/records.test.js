@@ -112,6 +112,27 @@ test('a partition that fails or lacks a leader is named, and joins the page late
   assert.deepEqual([idsOf(reading.page.records), reading.hasHoles], [['0@0', '1@0', '2@0'], false])
 })
 
+test('a live page names a failure for as long as it lacks records', async () => {
+  const model = new Model(2)
+  const failIn = (partition, code) => {
+    model.deliver = (text, log) =>
+      log === model.logs[partition] ? `{"failed":{"code":"${code}","message":"no"}}\n` : text
+  }
+  const append = async (reading, partition) => {
+    model.append(partition, 1, '')
+    await reading.update(model.describe())
+    return [reading.page.records.length, reading.errors.length]
+  }
+  const live = await read(model, {})
+  failIn(1, 'internal')
+  assert.deepEqual(await append(live, 1), [0, 1])
+  failIn(null)
+  assert.deepEqual(await append(live, 0), [2, 0])
+  failIn(1, 'data_loss')
+  const damaged = await read(model, {})
+  assert.deepEqual(await append(damaged, 0), [2, 1])
+})
+
 test('an invalid address is explained', async () => {
   const model = new Model(1)
   const errors = [
