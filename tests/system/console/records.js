@@ -291,9 +291,11 @@ test('a trace is repeated after a failed request', async ({ page, open, row }) =
     mode: 'GROUP_MODE_QUEUE', start: { boundary: 'LOG_BOUNDARY_EARLIEST' } })
   await open('topic/traced')
   await row('x').click()
-  await page.route(/TraceRecord$/, route => route.abort(), { times: 1 })
+  await page.route(/TraceRecord$/, route => route.abort())
   await page.getByRole('link', { name: 'Trace', exact: true }).click()
-  await says(page, /picky\s+not matching/)
+  await page.locator('main[data-key^="#trace"]').getByRole('alert').waitFor()
+  await page.unroute(/TraceRecord$/)
+  await says(page, /picky\s+not matching the present filter/)
 })
 
 test('a user is offered only the calls that are permitted', async parts => {
