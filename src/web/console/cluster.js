@@ -2,7 +2,7 @@
 // attention.
 
 import { may, mayChange } from './access.js'
-import { call, callPages, isTemporary } from './calls.js'
+import { call, callPages, hasCode, isTemporary } from './calls.js'
 import { button, figures, h, terminal, withCommands } from './elements.js'
 import { attentionTable, createQueue, mayCreateQueue } from './groups.js'
 import { lastHour } from './history.js'
@@ -22,23 +22,29 @@ export const finding = ({ is_problem, about, what, remedy }) =>
 
 // Returns a part of the screen, or else its error. An outage must not hide the other parts.
 const orError = part => part.catch(error => {
-  if (!isTemporary(error)) throw error
+  if (!isTemporary(error) || hasCode(error, 'no_response')) throw error
   return h('p.bad', {}, 'Unknown: ', withCommands(error.message))
 })
 
 const attention = async () => attentionTable((await callPages('GroupService/ListGroups')).groups)
 
+export function headline() {
+  const { kind, summary } = verdict()
+  return h('h1.verdict', {},
+    h('span', {}, h(`span.${kind}`, {}, kind === 'unknown' ? '○ ' : '● '), summary))
+}
+
 export async function cluster() {
   const [bucket, groups] = await Promise.all([orError(backup()), orError(attention())])
-  const { kind, summary, findings } = verdict()
-  if (page.cluster.topic_count === 0 && kind === 'ok' && findings.length === 0) return welcome()
+  const { kind, findings } = verdict()
+  const isWorking = kind !== 'bad' && page.cluster.nodes.every(node => node.alive)
+  if (page.cluster.topic_count === 0 && isWorking) return welcome(findings)
   const { produced, fetched, lag } = lastHour()
   const lagBound = sumOf('quipu_group_lag_unknown_partitions') > 0 ? 'at least ' : ''
   const slowestWrite = Math.max(
     ...PRODUCE.map(method => slowest('quipu_rpc_request_duration_seconds', { method })))
   return [
-    h('h1', {},
-      h('span', {}, h(`span.${kind}`, {}, kind === 'unknown' ? '○ ' : '● '), summary)),
+    headline(),
     h('div.notes', {}, findings.map(finding)),
     !may('monitor')
       && h('p.dim', {}, 'The page covers only the topics and groups that you may see.'),
@@ -95,7 +101,7 @@ async function backup() {
 }
 
 // Returns the first page of an empty cluster.
-function welcome() {
+function welcome(findings) {
   const examples = {
     'In a terminal': 'quipu topic create orders\necho hello | quipu produce orders\n' +
       'quipu consume orders --last 10',
@@ -105,6 +111,7 @@ function welcome() {
   }
   return [
     h('h1', {}, 'Quipu is ready', h('small', {}, 'nothing is stored yet')),
+    h('div.notes', {}, findings.map(finding)),
     h('p', {}, 'This address is all that clients need: ', h('code', {}, location.host),
       '. It speaks gRPC, Kafka’s protocol and HTTP.'),
     h('div.cards', {}, Object.entries(examples).map(([title, text]) =>

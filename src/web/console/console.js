@@ -7,7 +7,7 @@ import { identify, may, user } from './access.js'
 import { address, placeOf } from './address.js'
 import { call, hasCode, isTemporary, messageOf } from './calls.js'
 import { clients } from './clients.js'
-import { cluster } from './cluster.js'
+import { cluster, headline } from './cluster.js'
 import { h, morph, time, withCommands } from './elements.js'
 import { exchange, exchanges } from './exchanges.js'
 import { REQUIRED, header, navigation } from './frame.js'
@@ -22,7 +22,7 @@ import { topic } from './topic.js'
 import { topics } from './topics.js'
 import { trace } from './trace.js'
 import { users } from './users.js'
-import { diagnose } from './verdict.js'
+import { diagnose, verdict } from './verdict.js'
 
 const REFRESH_MS = 2000
 // DescribeCluster waits for no other node, so this is a long time for it.
@@ -141,7 +141,7 @@ function showLoading() {
 function delay() {
   if (isSigningIn) return ''
   const isSlow = shown && Date.now() - shown.readMs > STALE_MS
-  return page.silence || shown?.error || (isSlow ? 'The cluster answers slowly.' : '')
+  return page.silence || shown?.error || (isSlow ? 'The cluster is slow to answer.' : '')
 }
 
 function drawFrame() {
@@ -151,6 +151,8 @@ function drawFrame() {
   document.body.classList.toggle('stale', Boolean(reason && shown))
   morph(document.querySelector('header'), header())
   morph(document.querySelector('nav'), isSigningIn ? h('nav') : navigation(screen))
+  // The verdict changes even while no screen can be drawn.
+  document.querySelectorAll('h1.verdict').forEach(old => morph(old, headline()))
   morph(document.querySelector('aside'), h('aside', { role: 'status' }, reason && [
     h('b', {}, withCommands(capitalized(reason).replace(/\.?$/, '.'))),
     shown && [' The page shows the state of ', time(shown.readMs), '.'],
@@ -174,10 +176,10 @@ const updateUser = single(async () => {
 })
 
 const updateVerdict = single(async () => {
-  const before = document.querySelector('nav small')?.className
+  const before = verdict().summary
   await diagnose()
   drawFrame()
-  if (document.querySelector('nav small')?.className !== before) draw()
+  if (verdict().summary !== before) draw()
 })
 
 const updateScreen = single(async () => {
@@ -207,7 +209,8 @@ function refresh() {
   clearTimeout(timer)
   if (document.hidden || isSigningIn) return
   timer = setTimeout(refresh, REFRESH_MS)
-  if (page.cluster) drawFrame()
+  // A tab that was hidden gets this time to catch up, before it is marked as stale.
+  setTimeout(drawFrame, REFRESH_MS / 2)
   updateCluster()
 }
 

@@ -138,6 +138,7 @@ export function ask(options) {
     const content = JSON.stringify(values())
     const key = keys.get(content) ?? randomHex(16)
     keys.set(content, key)
+    const focused = form.querySelector('fieldset :focus')
     isRunning = true
     failure.replaceChildren()
     enable()
@@ -149,6 +150,7 @@ export function ask(options) {
       failure.replaceChildren(h('span', {}, failureOf(error)))
       isRunning = false
       enable()
+      focused?.focus()
       describe()
     }
   }

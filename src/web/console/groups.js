@@ -31,6 +31,8 @@ const STARTS = [
 ]
 // An older record that a group has not read is worth a look.
 const LATE_MS = 60_000
+// FetchOffsets waits for a partition without a leader until its time is up.
+const OFFSETS_MS = 4000
 
 const isQueue = ({ mode }) => ['GROUP_MODE_QUEUE', 'GROUP_MODE_KEYED_QUEUE'].includes(mode)
 const nounOf = group => isQueue(group) ? 'queue' : 'group'
@@ -46,10 +48,10 @@ export const nothingListed = () => may('monitor') ? 'None yet.' : 'None that you
 const oldestOf = group => Number(group.lag_ms ?? 0)
 const deadLettersOf = ({ name }) => sumOf('quipu_queue_dead_letters', { group: name })
 
-// Returns true if a partition of a group does not answer. In a healthy cluster, the lag of a Kafka
-// group is unknown only because the group has not committed yet.
-const isOffline = ({ mode, lag, lag_is_lower_bound }) => (lag === undefined || lag_is_lower_bound)
-  && (mode !== 'GROUP_MODE_CLASSIC' || page.cluster.offline_partitions > 0)
+// Returns true if a group may have a partition without a leader. An unknown lag alone is no sign,
+// because most links have none, and neither has a Kafka group before its first commit.
+const isOffline = ({ mode, lag, lag_is_lower_bound }) => page.cluster.offline_partitions > 0
+  && mode !== 'GROUP_MODE_LINK' && (lag === undefined || lag_is_lower_bound)
 
 const needsAttention = group =>
   isOffline(group) || oldestOf(group) > 2000 || deadLettersOf(group) > 0
@@ -169,7 +171,7 @@ export const createQueue = () => ask({
 export async function group(name) {
   const [{ group }, { offsets }] = await Promise.all([
     callPages('GroupService/DescribeGroup', { group: name }),
-    callPages('GroupService/FetchOffsets', { group: name }),
+    callPages('GroupService/FetchOffsets', { group: name }, { timeoutMs: OFFSETS_MS }),
   ])
   // A link that knows only the name can lead to the wrong section.
   const { screen, names } = address()
@@ -185,10 +187,14 @@ export async function group(name) {
     h('small', {}, `${KINDS[group.mode]} · reads `, topics), h('span.grow'),
     h('span.row', {},
       isChangeable && isQueue(group) && button(group.paused ? 'Resume' : 'Pause', pause),
-      isChangeable && mayReadThrough(group)
+      isChangeable && mayReadThrough(group) && offsets.length > 0
         && button('Reset…', () => reset(name, shortName(name), offsets)),
       isChangeable && (group.own_topics.length === 0 || may('manage', name))
         && button('Delete…', () => remove(group), 'no')))
+  if (group.mode === 'GROUP_MODE_LINK' && offsets.length === 0) {
+    return [title, h('p', {}, 'This group stands for a cluster that copies these topics. '
+      + 'The console of that cluster shows its lag.'), terminal('quipu group describe', [name])]
+  }
   const transactions = await longTransactions(offsets.map(({ topic }) => topic))
   const hasFilters = !['GROUP_MODE_LINK', 'GROUP_MODE_CLASSIC'].includes(group.mode)
   const filters = hasFilters ? subscriptions(group, isQueue(group)) : []

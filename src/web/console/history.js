@@ -28,6 +28,8 @@ async function load(current) {
   const answers = await Promise.allSettled(
     page.cluster.nodes.filter(node => node.alive)
       .map(({ id }) => call('ClusterService/GetMetrics', { ...request, node_id: id })))
+  // The page reports a node that does not answer, and keeps what it knows.
+  if (answers.every(({ status }) => status === 'rejected')) return
   current.graphs = addUp(answers.map(({ value }) => value?.history ?? []))
   page.draw()
 }

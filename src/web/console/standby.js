@@ -51,7 +51,7 @@ export async function standby() {
     isInProgress && h('div.note', {},
       'A switchover is in progress. It continues without this page, until it ends or is given up.'),
     obstacles.map((/** @type {Message} */ { what, remedy }) => h('div.note.bad', {},
-      withCommands(capitalized(what)), h('div.dim', {}, withCommands(remedy)))),
+      withCommands(what), h('div.dim', {}, withCommands(remedy)))),
     may('admin') && h('div.row', {},
       isStandby(cluster) && !isSilent && !isInProgress
         && button('Switch over…', () => switchOver(pair), 'go'),
