@@ -278,8 +278,9 @@ test('an exchange routes a published record to a queue', async parts => {
   await field('Routing key').fill('order.paid')
   await submit('Publish')
   await page.getByText('stored in 1 queue').waitFor()
-  const { deliveries } = await call('QueueService/Receive', { group: queue, max_records: 10 })
-  const { value, headers } = deliveries.at(-1).record
+  const { value, headers } = await until(async () =>
+    (await call('QueueService/Receive', { group: queue })).deliveries
+      .find(({ record }) => record.key === btoa('order.paid'))?.record)
   assert.equal(Buffer.from(value, 'base64').toString(), 'größer')
   assert.equal(atob(headers.find(({ name }) => name === 'region').value), 'eu')
 

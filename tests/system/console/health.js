@@ -3,13 +3,14 @@
 const assert = require('node:assert/strict')
 const { createHash, randomBytes } = require('node:crypto')
 const {
-  PHONE, PIDS, call, createQueue, createUser, produce, test, whileFrozen,
+  PHONE, PIDS, call, createQueue, createUser, produce, test, until, whileFrozen,
 } = require('./browser.js')
 
 const dot = (page, title) => page.locator(`nav small[title="${title}"]`).waitFor()
 
 test('a slow screen is loading, and a failing one is stale', async parts => {
   const { page, open, row } = parts
+  await until(async () => (await call('ClusterService/DescribeCluster')).nodes.length === 3)
   await createQueue('jobs')
   await open('topics')
   await row('jobs').waitFor()
@@ -71,12 +72,13 @@ test('a node is drained and resumed, and is not removed without a substitute', a
   await refusal(/replica/)
 }, { viewport: PHONE })
 
-test('a frozen node does not look healthy', async ({ page, open, row }) => {
+test('a frozen node does not look healthy', async ({ page, heading, open, row }) => {
   await open('cluster')
   await dot(page, 'healthy')
   await whileFrozen(PIDS.slice(0, 1), async () => {
     await page.locator('aside', { hasText: /does not answer.*shows the state of/ }).waitFor()
     await dot(page, 'state unknown')
+    await heading('The state of the cluster is unknown.')
     assert.equal(await row('node 1').count(), 1)
   })
   await page.locator('aside:empty').waitFor({ state: 'attached' })

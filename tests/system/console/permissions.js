@@ -54,7 +54,7 @@ for (const [name, { grants, screens, buttons }] of Object.entries(USERS)) {
     const offered = new Set()
     for (const screen of [...SCREENS, ...screens]) {
       await open(screen)
-      assert.equal(await page.locator('main h1').count(), 1, screen)
+      await page.locator('main h1').waitFor()
       for (const text of await page.locator('main button').allInnerTexts()) offered.add(text)
     }
     assert.deepEqual([...offered].filter(text => !IGNORED.test(text)).sort(), buttons)

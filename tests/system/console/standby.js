@@ -10,9 +10,22 @@ const {
 
 const [HQ, DR, EDGE] = NODES
 
+test('a failover names what it abandons, and needs no command line', async parts => {
+  const { button, dialog, field, open, row, submit } = parts
+  // A new pair has no primary, and neither cluster can know what a silent peer contains.
+  await whileFrozen([PIDS[1]], async () => {
+    await open('standby')
+    await row(/silent/).waitFor()
+    await button('Fail over…').click()
+    await dialog.getByText('The rest will be missing.').waitFor()
+    await field('to confirm').fill('hq')
+    await submit('Fail over without the rest')
+  })
+  await row(/hq \(this one\)\s*primary/).waitFor()
+})
+
 test('a standby shows what it has copied, and offers no change', async parts => {
   const { page, heading, open, row } = parts
-  await call('StandbyService/Failover', { is_partial: true })
   await createTopic('orders')
   await createGroup('billing', ['orders'])
   await createQueue('jobs')
@@ -28,7 +41,7 @@ test('a standby shows what it has copied, and offers no change', async parts => 
 })
 
 test('the user of a link sees only its topics, although the standby reads all', async parts => {
-  const { page, open } = parts
+  const { page, open, row } = parts
   const token = await createUser('edge', 'read orders*', 'group link.*')
   const access = { ca: fs.readFileSync(process.env.CA, 'utf8'), token }
   await call('LinkService/CreateLink',
@@ -36,6 +49,7 @@ test('the user of a link sees only its topics, although the standby reads all', 
     { node: EDGE })
   await page.addInitScript(token => { localStorage.token = token }, token)
   await open('topics')
+  await row('orders').waitFor()
   assert.deepEqual(await page.locator('tbody td:first-child').allInnerTexts(), ['orders'])
 }, { token: null })
 
