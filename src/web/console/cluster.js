@@ -4,7 +4,7 @@
 import { may, mayChange } from './access.js'
 import { call, callPages, hasCode, isTemporary } from './calls.js'
 import { button, figures, h, terminal, withCommands } from './elements.js'
-import { attentionTable, createQueue, mayCreateQueue } from './groups.js'
+import { attentionTable, createQueue, mayCreateGroup } from './groups.js'
 import { lastHour } from './history.js'
 import { rateOf, slowest, sumOf } from './metrics.js'
 import { latency, nodes } from './nodes.js'
@@ -117,6 +117,6 @@ function welcome(findings) {
     h('div.cards', {}, Object.entries(examples).map(([title, text]) =>
       h('div', {}, h('h2', {}, title), h('pre', {}, text)))),
     h('div.row', {}, mayChange('create') && button('Create a topic', createTopic, 'go'),
-      mayCreateQueue() && button('Create a queue', createQueue)),
+      mayCreateGroup() && button('Create a queue', createQueue)),
   ]
 }

@@ -115,11 +115,11 @@ async function list(noun, title, without, create) {
   ]
 }
 
-export const mayCreateQueue = () => mayChange('group') && may('read')
+export const mayCreateGroup = () => mayChange('group') && may('read')
 
 export const groups = () =>
-  list('group', 'Consumer groups', 'Dead letters', mayCreateQueue() && createGroup)
-export const queues = () => list('queue', 'Queues', 'Members', mayCreateQueue() && createQueue)
+  list('group', 'Consumer groups', 'Dead letters', mayCreateGroup() && createGroup)
+export const queues = () => list('queue', 'Queues', 'Members', mayCreateGroup() && createQueue)
 
 // The first reader of a topic that keeps records until they are consumed can make it delete some.
 const create = request => saveChange({ create_group: request }, {
