@@ -125,17 +125,14 @@ async function main() {
     await console_.goto(NODE)
     const call = (method, request) => console_.evaluate(async ([method, request]) =>
       (await import('/calls.js')).call(method, request), [method, request])
-    const records = () => console_.evaluate(async () => {
-      const { readLines } = await import('/calls.js')
-      const values = []
-      for await (const lines of readLines('orders', { from: 'earliest' })) {
-        values.push(...lines.map(line => line.value))
-      }
-      return values.filter(value => value !== undefined)
-    })
+    const send = (path, options = {}) => console_.evaluate(async ([path, options]) =>
+      (await import('/calls.js')).request(path, options, response => response.text()),
+    [path, options])
+    const records = async () => (await send('/topics/orders?from=earliest')).trim().split('\n')
+      .flatMap(line => 'value' in JSON.parse(line) ? [JSON.parse(line).value] : [])
     if (TOKEN) await console_.evaluate(token => { localStorage.token = token }, TOKEN)
     await call('TopicService/CreateTopic', { name: 'orders', partition_count: 1 })
-    await console_.evaluate(async () => (await import('/calls.js')).produce('orders', [], 'secret'))
+    await send('/topics/orders', { method: 'POST', body: 'secret' })
     assert.deepEqual(await records(), ['secret'])
 
     const ownPort = new URL(NODE).port
