@@ -82,8 +82,10 @@ async def time_nats(directory: Path, count: int) -> None:
     [address] = free_addresses(1)
     host, port = address.split(":")
     options = ["--jetstream", f"--addr={host}", f"--port={port}", f"--store_dir={directory}"]
-    server = await asyncio.create_subprocess_exec(NATS_SERVER, *options, stderr=subprocess.DEVNULL)
+    server = await asyncio.create_subprocess_exec(NATS_SERVER, *options, stderr=subprocess.PIPE)
     try:
+        assert server.stderr
+        await server.stderr.readuntil(b"Server is ready")
         client = await nats.connect(address)
         stream = client.jetstream(timeout=60)
         await stream.add_stream(name="orders", subjects=["orders.*"], allow_direct=True)
