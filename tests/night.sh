@@ -5,8 +5,8 @@
 # each run has another seed.
 
 JOBS=(
-    replicas simulation scripts power-cuts chaos chaos-bucket chaos-pair tls operations kafka
-    clients pages release packages planted-engine planted-nodes fuzz-storage fuzz-wire
+    replicas simulation scripts power-cuts chaos chaos-bucket chaos-pair tls operations upgrade
+    kafka clients pages release packages planted-engine planted-nodes fuzz-storage fuzz-wire
 )
 # The Debian packages that the jobs need in addition. They also need micromamba.
 NIGHT_PACKAGES=(buildah iptables podman postgresql runc)
@@ -56,6 +56,13 @@ job_tls() {
     step 'nodes with TLS' \
         suite simulation --skip kafka:: --skip web:: --skip without_tls --skip random::
     unset QUIPU_TEST_TLS
+}
+
+# QUIPU_OLD_PROGRAM can name the program to upgrade from. By default, the last release is built.
+job_upgrade() {
+    step 'build' cargo build --locked --profile checked --bin quipu || return
+    step 'upgrade from the last release' \
+        bash tests/upgrade/run target/checked/quipu "${QUIPU_OLD_PROGRAM:-}"
 }
 
 # The next five jobs share the system tests that are too slow for each change.

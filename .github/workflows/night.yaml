@@ -46,6 +46,9 @@ jobs:
       options: --privileged
     steps:
       - uses: actions/checkout@v7
+        with:
+          # The job `upgrade` builds the commit of the last release.
+          fetch-depth: 0
       - uses: ./.github/actions/languages
       - run: git config --global --add safe.directory "$PWD"
       - run: bash tests/run setup night
@@ -54,4 +57,6 @@ jobs:
         uses: actions/upload-artifact@v7
         with:
           name: logs-${{ matrix.job }}-${{ matrix.round }}
-          path: target/*.log
+          path: |
+            target/*.log
+            target/upgrade/run/*.log

@@ -1,0 +1,180 @@
+"""The applications, which run from before the first upgrade until after the switchover."""
+
+import itertools
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from checks import PADDING, Event, Interruption, expect_none, number_of, sender_of
+from cluster import Cluster
+from processes import ROOT, Process
+
+LIBRARIES = ("python", "go", "rust")
+# The programs for other protocols, with the seconds of deliveries that an interruption can repeat.
+# Kafka's clients commit every five seconds. The rest is an allowance for a busy machine.
+STANDBY_CLIENTS = {"confluent": 8, "confluent_once": 8, "pika": 3}
+OWN_CLIENTS = {"sqs": None, "sqs_fifo": None, "sns": None, "http": 3}
+LIBRARY_COMMIT_SECONDS = 3
+# The topics to which senders write directly, with these senders.
+INPUTS = {
+    "orders": LIBRARIES,
+    "confluent": ("confluent",),
+    "confluent_once": ("confluent_once",),
+    "http": ("http",),
+}
+# The topics into which a library copies its own orders exactly once, with that library.
+RESULTS = {f"{name}.{task}": name for name in LIBRARIES for task in ("transform", "work")}
+TOPICS = (*INPUTS, *RESULTS, "counter")
+# The inputs of `confluent_once`, which last for over half an hour.
+NUMBERS = 40_000
+
+
+@dataclass
+class Client:
+    """A client that sends values under its name, and receives those of `senders`."""
+
+    senders: Sequence[str]
+    commit_seconds: float | None
+    events: list[Event] = field(default_factory=list)
+
+    def note(self, verb: str, value: str) -> None:
+        self.events.append(Event(time.monotonic(), verb, value))
+
+    def values(self, verb: str) -> set[str]:
+        return {event.value for event in self.events if event.verb == verb}
+
+    def listen(self, process: Process) -> None:
+        assert process.stdout
+        for line in process.stdout:
+            # The libraries print a partition and an offset between the two words.
+            verb, *_, value = line.rstrip("\n").removesuffix(PADDING).split(" ")
+            self.note(verb, value)
+
+
+class Load:
+    def __init__(self, primary: Cluster, standby: Cluster, release: Path) -> None:
+        self.processes = primary.processes
+        self.clients: dict[str, Client] = {}
+        self.interruptions: list[Interruption] = []
+        self.producers: list[Process] = []
+        self.senders: list[Process] = []
+        self.is_stopping = threading.Event()
+
+        create_topics(primary)
+        grants = ("--read=*", "--write=*", "--manage=*", "--group=*")
+        token = self.processes.directory / "shop.token"
+        token.write_text(primary.run("user", "create", "shop", *grants))
+        self.variables = {
+            "QUIPU_CA": str(primary.tls / "ca.crt"),
+            "QUIPU_TOKEN": str(token),
+            "TOKEN": token.read_text().strip(),
+            "PROXY": f"localhost:{primary.proxy_port}",
+            "PYTHONPATH": str(release / "src/sdk/python"),
+            "AWS_EC2_METADATA_DISABLED": "true",
+        }
+        servers = f"{primary.servers},{standby.servers}"
+        self.start_library(
+            "python", sys.executable, release / "tests/system/sdk/driver.py", servers
+        )
+        self.start_library("go", release / "target/go-driver", servers)
+        self.start_library("rust", release / "target/debug/examples/driver", servers)
+        for name, seconds in STANDBY_CLIENTS.items():
+            self.start_program(name, ROOT / "tests/system/standby/clients.py", seconds)
+        for name, limit in OWN_CLIENTS.items():
+            self.start_program(name, ROOT / "tests/upgrade/clients.py", limit)
+
+    def start_library(self, name: str, *driver: str | Path) -> None:
+        """Starts the tasks that `tests/system/sdk/conformance/mod.rs` describes."""
+
+        def start(task: str, *arguments: str) -> Process:
+            command = [*driver, task, *arguments]
+            return self.processes.start(f"{name}-{task}", command, self.variables)
+
+        # The libraries compress their own records, but the nodes compress those of `http`.
+        client = self.clients[name] = Client((*LIBRARIES, "http"), LIBRARY_COMMIT_SECONDS)
+        consumer = start("consume", name, "got", "0", "http")
+        threading.Thread(target=client.listen, args=(consumer,), daemon=True).start()
+        self.producers.append(start("produce"))
+        threading.Thread(target=self.feed, args=(name, self.producers[-1]), daemon=True).start()
+        for task in ("transform", "work"):
+            start(task, f"{name}.{task}", f"{name}.{task}")
+        self.senders.append(start("count", "counter"))
+
+    def feed(self, name: str, producer: Process) -> None:
+        """Gives values to a producer, which must store all of them or exit with a failure."""
+        assert producer.stdin
+        # The next wait reports a producer that has exited.
+        with suppress(BrokenPipeError), producer.stdin:
+            for number in itertools.count():
+                if self.is_stopping.wait(0.1):
+                    return
+                value = f"{name}-{number}"
+                print(f"{value}:{value}{PADDING}", file=producer.stdin, flush=True)
+                self.clients[name].note("sent", value)
+
+    def start_program(self, name: str, script: Path, commit_seconds: float | None) -> None:
+        client = self.clients[name] = Client((name,), commit_seconds)
+        variables = self.variables | {"NAME": name}
+        process = self.processes.start(name, [sys.executable, script], variables)
+        threading.Thread(target=client.listen, args=(process,), daemon=True).start()
+        self.senders.append(process)
+
+    def sent_by(self, senders: Sequence[str]) -> set[str]:
+        return {value for name in senders for value in self.clients[name].values("sent")}
+
+    def wait_for_progress(self) -> None:
+        """Waits until each client has received a value that it has sent after this call."""
+        last = {name: max(map(number_of, self.sent_by([name])), default=0) for name in self.clients}
+
+        def has_continued(name: str) -> bool:
+            own = (value for value in self.clients[name].values("got") if sender_of(value) == name)
+            # A few values can be on their way.
+            return max(map(number_of, own), default=0) > last[name] + 3
+
+        def check() -> None:
+            expect_none((it for it in self.clients if not has_continued(it)), "clients are stuck")
+
+        self.processes.wait_for("progress", check)
+
+    def wait_for_deliveries(self) -> None:
+        """Waits until the clients have received all values that are acknowledged now."""
+        sent = {name: self.sent_by(client.senders) for name, client in self.clients.items()}
+
+        def check() -> None:
+            for name, client in self.clients.items():
+                expect_none(sent[name] - client.values("got"), f"{name} has not received")
+
+        self.processes.wait_for("all acknowledged records", check)
+
+    @contextmanager
+    def interruption(self) -> Iterator[None]:
+        """Allows redeliveries because of what happens in the `with` block."""
+        start = time.monotonic()
+        yield
+        self.wait_for_progress()
+        self.interruptions.append(Interruption(start, time.monotonic()))
+
+    def stop(self) -> None:
+        """Stops all senders. The libraries' transforms and workers continue."""
+        self.is_stopping.set()
+        for producer in self.producers:
+            self.processes.expect_exit(producer)
+        self.wait_for_deliveries()
+        for sender in self.senders:
+            self.processes.kill(sender)
+
+
+def create_topics(primary: Cluster) -> None:
+    for topic in (*TOPICS, "numbers"):
+        primary.run("topic", "create", topic, f"--partitions={3 if topic in INPUTS else 1}")
+    primary.run("produce", "numbers", stdin="".join(f"{number}\n" for number in range(NUMBERS)))
+    for name in LIBRARIES:
+        orders = ("--topic=orders", "--from=earliest")
+        own = f"--filter=key LIKE '{name}-%'"
+        primary.run("group", "create", name, *orders, "--topic=http")
+        primary.run("group", "create", f"{name}.transform", *orders, own)
+        primary.run("queue", "create", f"{name}.work", *orders, own)
