@@ -11,7 +11,7 @@ import sys
 from contextlib import nullcontext
 from pathlib import Path
 
-from audit import check_copy, check_deliveries, check_logs, check_restore, check_topics
+from audit import check_compression, check_copy, check_deliveries, check_logs, check_restore, check_topics
 from cluster import Cluster, start_proxy
 from load import TOPICS, Load
 from processes import CheckError, ExitError, Processes, expect, report
@@ -21,10 +21,8 @@ READY = "and ready to take over"
 
 def upgrade(processes: Processes, old: Path, new: Path, release: Path) -> None:
     hq, dr = start_pair(processes, old)
-    load = Load(hq, dr, release)
     branch = start_mirror(hq, dr, old)
-    load.wait_for_progress()
-    report(f"all clients are running: {', '.join(load.clients)}")
+    load = Load(hq, dr, release)
 
     def replace(title: str, program: Path, *clusters: Cluster) -> None:
         for cluster in clusters:
@@ -49,8 +47,10 @@ def upgrade(processes: Processes, old: Path, new: Path, release: Path) -> None:
     for cluster in (branch, dr, hq):
         finalize(cluster)
     load.wait_for_progress()
-    check_refusal(dr, old)
+    check_compression(hq)
+    check_refusal_of_data(dr, old)
     check_restore(hq, new, "new-restore")
+    check_refusal_of_bucket(hq, old)
 
     dr.wait_for_output("standby status", READY)
     with load.interruption():
@@ -71,7 +71,7 @@ def upgrade(processes: Processes, old: Path, new: Path, release: Path) -> None:
 
 def generate_keys(processes: Processes, program: Path, name: str) -> Path:
     tls = processes.directory / name
-    subprocess.run([program, "keygen", tls], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run([program, "keygen", tls], check=True, capture_output=True)
     return tls
 
 
@@ -123,7 +123,7 @@ def finalize(cluster: Cluster) -> None:
     report(f"finalized: {cluster.name}")
 
 
-def check_refusal(cluster: Cluster, old: Path) -> None:
+def check_refusal_of_data(cluster: Cluster, old: Path) -> None:
     """Checks that the old program refuses a finalized data directory, and leaves it unchanged."""
     node = cluster.nodes[-1]
     new = node.program
@@ -143,6 +143,19 @@ def check_refusal(cluster: Cluster, old: Path) -> None:
     cluster.start_node(node)
     cluster.wait_until_ready(node)
     report(f"the old program refuses the data of {node.name}")
+
+
+def check_refusal_of_bucket(cluster: Cluster, old: Path) -> None:
+    empty = Cluster(cluster.processes, "refused-restore", 1, old, cluster.tls)
+    empty.start()
+    try:
+        empty.run("backup", "restore", cluster.bucket.as_uri(), "--drill", "--yes")
+    except CheckError as error:
+        expect("a newer version has written it" in str(error), str(error))
+    else:
+        raise CheckError(f"the old program has restored the bucket of {cluster.name}")
+    empty.stop_node(empty.nodes[0])
+    report(f"the old program refuses the bucket of {cluster.name}")
 
 
 def main() -> None:

@@ -13,7 +13,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing
 from typing import Any
 from urllib.parse import urlencode
 
@@ -23,8 +22,9 @@ from botocore.exceptions import BotoCoreError, ClientError  # type: ignore[impor
 from checks import PADDING
 
 NAME, PROXY, TOKEN, CA = (os.environ[name] for name in ("NAME", "PROXY", "TOKEN", "QUIPU_CA"))
-# An idempotent sender repeats values of this age, so that the repeat often reaches another version.
-REPEAT_DISTANCE = 100
+PAUSE_SECONDS = float(os.environ["PAUSE_SECONDS"])
+# An idempotent sender repeats values that are 20 seconds old, so that another version sees them.
+REPEAT_DISTANCE = round(20 / PAUSE_SECONDS)
 TLS = ssl.create_default_context(cafile=CA)
 
 
@@ -61,7 +61,7 @@ def send_all(send: Callable[[str], object], is_idempotent: bool) -> None:
                 attempt(send, f"{NAME}-{number - REPEAT_DISTANCE}")
         elif attempt(send, value):
             show("sent", value)
-        time.sleep(0.1)
+        time.sleep(PAUSE_SECONDS)
 
 
 def run(send: Callable[[str], object], receive: Callable[[], None], is_idempotent: bool) -> None:
@@ -100,7 +100,7 @@ class Queue:
         self.url = self.sqs.create_queue(QueueName=name, Attributes=attributes)["QueueUrl"]
 
     def send(self, value: str, **options: str) -> None:
-        self.sqs.send_message(QueueUrl=self.url, MessageBody=value + PADDING, **options)
+        self.sqs.send_message(QueueUrl=self.url, MessageBody=value, **options)
 
     def receive(self) -> None:
         response = self.sqs.receive_message(
@@ -145,37 +145,48 @@ def use_sns() -> None:
     )
 
     def send(value: str) -> None:
-        sns.publish(TopicArn=topic, Message=value + PADDING, **fifo_options(value))
+        sns.publish(TopicArn=topic, Message=value, **fifo_options(value))
 
     run(send, queue.receive, is_idempotent=True)
 
 
-def request(method: str, query: dict[str, str], body: str | None, **headers: str) -> bytes:
-    with closing(http.client.HTTPSConnection(PROXY, timeout=30, context=TLS)) as connection:
+class Topic:
+    def __init__(self) -> None:
+        self.connection = http.client.HTTPSConnection(PROXY, timeout=30, context=TLS)
+
+    def request(
+        self, method: str, query: dict[str, str], body: str | None = None, **headers: str
+    ) -> bytes:
         headers["Authorization"] = f"Bearer {TOKEN}"
-        connection.request(method, f"/topics/{NAME}?{urlencode(query)}", body, headers)
-        response = connection.getresponse()
-        content = response.read()
-    if response.status >= 500:
-        raise UnavailableError(response.status, content)
-    assert response.status == 200, (response.status, content)
-    return content
+        try:
+            self.connection.request(method, f"/topics/{NAME}?{urlencode(query)}", body, headers)
+            response = self.connection.getresponse()
+            content = response.read()
+        except OSError, http.client.HTTPException:
+            # The next request connects again.
+            self.connection.close()
+            raise
+        if response.status >= 500:
+            raise UnavailableError(response.status, content)
+        assert response.status == 200, (response.status, content)
+        return content
 
 
 def use_http() -> None:
+    writer, reader = Topic(), Topic()
     position = "earliest"
 
     def send(value: str) -> None:
-        request("POST", {"key": value}, value + PADDING, **{"Idempotency-Key": value})
+        writer.request("POST", {"key": value}, value + PADDING, **{"Idempotency-Key": value})
 
     def receive() -> None:
         nonlocal position
-        for line in map(json.loads, request("GET", {"from": position}, None).splitlines()):
+        for line in map(json.loads, reader.request("GET", {"from": position}).splitlines()):
             assert "gap" not in line, line
             if "value" in line:
                 show("got", line["value"])
             position = line.get("next", position)
-        time.sleep(0.5)
+        time.sleep(1)
 
     run(send, receive, is_idempotent=True)
 

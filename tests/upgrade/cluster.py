@@ -40,6 +40,9 @@ class Cluster:
             f"--cluster-name={name}",
             "--seeds=" + ",".join(f"{node.id}@127.0.0.1:{node.peer_port}" for node in self.nodes),
             f"--tls-dir={tls}",
+            # Seven nodes and their clients can keep a small machine busy.
+            "--raft-election-timeout=3s",
+            "--raft-heartbeat-interval=500ms",
             # Segments roll and objects are completed under each version.
             "--storage-segment-size=1MiB",
             "--bucket-tail-interval=5s",
@@ -123,6 +126,8 @@ def start_proxy(processes: Processes, port: int, nodes: list[Node]) -> None:
     """Starts HAProxy with the configuration that the manual recommends."""
     config = (ROOT / "deploy/haproxy.cfg").read_text()
     config = config.replace("bind :7401", f"bind 127.0.0.1:{port}")
+    # A node that only waits for a processor must keep its connections.
+    config = config.replace("timeout check 1s", "timeout check 10s")
     for node in nodes:
         address = f"127.0.0.1:{node.proxied_port} port {node.http_port}"
         config = config.replace(f"{node.name}:7401 port 7601", address)

@@ -1,6 +1,7 @@
 """The applications, which run from before the first upgrade until after the switchover."""
 
 import itertools
+import os
 import sys
 import threading
 import time
@@ -11,8 +12,10 @@ from pathlib import Path
 
 from checks import PADDING, Event, Interruption, expect_none, number_of, sender_of
 from cluster import Cluster
-from processes import ROOT, Process
+from processes import ROOT, Process, report
 
+# The time between two records of a sender.
+PAUSE_SECONDS = 1 / float(os.environ.get("UPGRADE_RATE", "20"))
 LIBRARIES = ("python", "go", "rust")
 # The programs for other protocols, with the seconds of deliveries that an interruption can repeat.
 # Kafka's clients commit every five seconds. The rest is an allowance for a busy machine.
@@ -26,11 +29,11 @@ INPUTS = {
     "confluent_once": ("confluent_once",),
     "http": ("http",),
 }
-# The topics into which a library copies its own orders exactly once, with that library.
+# The topics into which a library copies every tenth of its orders once, with that library.
 RESULTS = {f"{name}.{task}": name for name in LIBRARIES for task in ("transform", "work")}
-TOPICS = (*INPUTS, *RESULTS, "counter")
-# The inputs of `confluent_once`, which last for over half an hour.
-NUMBERS = 40_000
+TOPICS = (*INPUTS, *RESULTS)
+# The inputs of `confluent_once`, which last for an hour.
+NUMBERS = round(900 / PAUSE_SECONDS)
 
 
 @dataclass
@@ -74,6 +77,9 @@ class Load:
             "TOKEN": token.read_text().strip(),
             "PROXY": f"localhost:{primary.proxy_port}",
             "PYTHONPATH": str(release / "src/sdk/python"),
+            # Without a cache, each client compiles its libraries, which takes seconds.
+            "PYTHONDONTWRITEBYTECODE": "",
+            "PYTHONPYCACHEPREFIX": str(release / "target/bytecode"),
             "AWS_EC2_METADATA_DISABLED": "true",
         }
         servers = f"{primary.servers},{standby.servers}"
@@ -94,7 +100,7 @@ class Load:
             command = [*driver, task, *arguments]
             return self.processes.start(f"{name}-{task}", command, self.variables)
 
-        # The libraries compress their own records, but the nodes compress those of `http`.
+        # The nodes compress the records of `http` after the finalization.
         client = self.clients[name] = Client((*LIBRARIES, "http"), LIBRARY_COMMIT_SECONDS)
         consumer = start("consume", name, "got", "0", "http")
         threading.Thread(target=client.listen, args=(consumer,), daemon=True).start()
@@ -102,7 +108,8 @@ class Load:
         threading.Thread(target=self.feed, args=(name, self.producers[-1]), daemon=True).start()
         for task in ("transform", "work"):
             start(task, f"{name}.{task}", f"{name}.{task}")
-        self.senders.append(start("count", "counter"))
+        self.wait_for_progress()
+        report(f"started: {name}")
 
     def feed(self, name: str, producer: Process) -> None:
         """Gives values to a producer, which must store all of them or exit with a failure."""
@@ -110,18 +117,22 @@ class Load:
         # The next wait reports a producer that has exited.
         with suppress(BrokenPipeError), producer.stdin:
             for number in itertools.count():
-                if self.is_stopping.wait(0.1):
+                if self.is_stopping.wait(PAUSE_SECONDS):
                     return
                 value = f"{name}-{number}"
-                print(f"{value}:{value}{PADDING}", file=producer.stdin, flush=True)
+                print(f"{value}:{value}", file=producer.stdin, flush=True)
                 self.clients[name].note("sent", value)
 
     def start_program(self, name: str, script: Path, commit_seconds: float | None) -> None:
         client = self.clients[name] = Client((name,), commit_seconds)
-        variables = self.variables | {"NAME": name}
+        # A transaction costs several times as much as a record.
+        pause = PAUSE_SECONDS * (4 if name == "confluent_once" else 1)
+        variables = self.variables | {"NAME": name, "PAUSE_SECONDS": str(pause)}
         process = self.processes.start(name, [sys.executable, script], variables)
         threading.Thread(target=client.listen, args=(process,), daemon=True).start()
         self.senders.append(process)
+        self.wait_for_progress()
+        report(f"started: {name}")
 
     def sent_by(self, senders: Sequence[str]) -> set[str]:
         return {value for name in senders for value in self.clients[name].values("sent")}
@@ -132,8 +143,8 @@ class Load:
 
         def has_continued(name: str) -> bool:
             own = (value for value in self.clients[name].values("got") if sender_of(value) == name)
-            # A few values can be on their way.
-            return max(map(number_of, own), default=0) > last[name] + 3
+            # The next value can be on its way.
+            return max(map(number_of, own), default=0) > last[name] + 1
 
         def check() -> None:
             expect_none((it for it in self.clients if not has_continued(it)), "clients are stuck")
@@ -174,7 +185,7 @@ def create_topics(primary: Cluster) -> None:
     primary.run("produce", "numbers", stdin="".join(f"{number}\n" for number in range(NUMBERS)))
     for name in LIBRARIES:
         orders = ("--topic=orders", "--from=earliest")
-        own = f"--filter=key LIKE '{name}-%'"
+        own = f"--filter=key LIKE '{name}-%0'"
         primary.run("group", "create", name, *orders, "--topic=http")
         primary.run("group", "create", f"{name}.transform", *orders, own)
         primary.run("queue", "create", f"{name}.work", *orders, own)

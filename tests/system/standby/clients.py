@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 
 NAME, PROXY, TOKEN, CA = (os.environ[name] for name in ("NAME", "PROXY", "TOKEN", "QUIPU_CA"))
+PAUSE_SECONDS = float(os.environ.get("PAUSE_SECONDS", "0.05"))
 AMQP_URL = f"amqps://shop:{TOKEN}@{PROXY}/"
 LIBRDKAFKA = {
     "bootstrap.servers": PROXY,
@@ -41,7 +42,7 @@ def show(verb, value):
 def values():
     for number in itertools.count():
         yield f"{NAME}-{number}"
-        time.sleep(0.05)
+        time.sleep(PAUSE_SECONDS)
 
 
 def run(*loops):
@@ -124,7 +125,7 @@ def confluent_once() -> None:
                 for position in consumer.committed(consumer.assignment()):
                     position.offset = max(position.offset, 0)
                     consumer.seek(position)
-            time.sleep(0.05)
+            time.sleep(PAUSE_SECONDS)
 
     run(transform, receive_with_librdkafka)
 
