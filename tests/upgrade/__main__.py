@@ -11,9 +11,16 @@ import sys
 from contextlib import nullcontext
 from pathlib import Path
 
-from audit import check_compression, check_copy, check_deliveries, check_logs, check_restore, check_topics
+from audit import (
+    check_compression,
+    check_copy,
+    check_deliveries,
+    check_logs,
+    check_restore,
+    check_topics,
+)
 from cluster import Cluster, start_proxy
-from load import TOPICS, Load
+from load import DIRECT_CLIENT, TOPICS, Load
 from processes import CheckError, ExitError, Processes, expect, report
 
 READY = "and ready to take over"
@@ -52,6 +59,8 @@ def upgrade(processes: Processes, old: Path, new: Path, release: Path) -> None:
     check_restore(hq, new, "new-restore")
     check_refusal_of_bucket(hq, old)
 
+    load.wait_for_deliveries()
+    load.stop_program(DIRECT_CLIENT)
     dr.wait_for_output("standby status", READY)
     with load.interruption():
         report(dr.run("standby", "switchover").strip())

@@ -14,7 +14,7 @@ from checks import (
     expect_order,
 )
 from cluster import Cluster
-from load import INPUTS, RESULTS, TOPICS, Load
+from load import INPUTS, LIBRARIES, RESULTS, TOPICS, Load
 from processes import expect, report
 
 
@@ -39,8 +39,8 @@ def check_topics(primary: Cluster, load: Load) -> None:
         report(f"{topic} contains {len(records)} records, each once and in order")
 
     def check_results() -> None:
-        for topic, library in RESULTS.items():
-            inputs = {value for value in load.sent_by([library]) if value.endswith("0")}
+        inputs = {value for value in load.sent_by(LIBRARIES) if value.endswith("0")}
+        for topic in RESULTS:
             expect_once(topic, read(primary, topic), inputs)
 
     primary.processes.wait_for("the results of transforms and workers", check_results)
@@ -87,7 +87,9 @@ def check_restore(primary: Cluster, program: Path, name: str) -> None:
     restored = Cluster(primary.processes, name, 1, program, primary.tls)
     restored.start()
     restored.run("backup", "restore", primary.bucket.as_uri(), "--drill", "--yes")
-    expect_copy(name, read_all(restored), before, read_all(primary))
+    copy = read_all(restored)
+    # An open transaction can hide records of the primary for a while.
+    primary.processes.wait_for(name, lambda: expect_copy(name, copy, before, read_all(primary)))
     restored.stop_node(restored.nodes[0])
     report(f"{name} has restored the {len(before)} records of {primary.name}")
 

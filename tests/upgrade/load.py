@@ -19,7 +19,10 @@ PAUSE_SECONDS = 1 / float(os.environ.get("UPGRADE_RATE", "20"))
 LIBRARIES = ("python", "go", "rust")
 # The programs for other protocols, with the seconds of deliveries that an interruption can repeat.
 # Kafka's clients commit every five seconds. The rest is an allowance for a busy machine.
-STANDBY_CLIENTS = {"confluent": 8, "confluent_once": 8, "pika": 3}
+STANDBY_CLIENTS = {"confluent": 8, "pika": 3}
+STANDBY_SCRIPT = ROOT / "tests/system/standby/clients.py"
+# This client knows only the nodes of the first primary, so it cannot follow a switchover.
+DIRECT_CLIENT = "confluent_once"
 OWN_CLIENTS = {"sqs": None, "sqs_fifo": None, "sns": None, "http": 3}
 LIBRARY_COMMIT_SECONDS = 3
 # The topics to which senders write directly, with these senders.
@@ -29,8 +32,8 @@ INPUTS = {
     "confluent_once": ("confluent_once",),
     "http": ("http",),
 }
-# The topics into which a library copies every tenth of its orders once, with that library.
-RESULTS = {f"{name}.{task}": name for name in LIBRARIES for task in ("transform", "work")}
+# The tasks with which each library copies every tenth of its orders to a topic of the same name.
+RESULTS = ("transform", "work")
 TOPICS = (*INPUTS, *RESULTS)
 # The inputs of `confluent_once`, which last for an hour.
 NUMBERS = round(900 / PAUSE_SECONDS)
@@ -64,7 +67,8 @@ class Load:
         self.clients: dict[str, Client] = {}
         self.interruptions: list[Interruption] = []
         self.producers: list[Process] = []
-        self.senders: list[Process] = []
+        self.programs: dict[str, Process] = {}
+        self.stopped: set[str] = set()
         self.is_stopping = threading.Event()
 
         create_topics(primary)
@@ -89,7 +93,11 @@ class Load:
         self.start_library("go", release / "target/go-driver", servers)
         self.start_library("rust", release / "target/debug/examples/driver", servers)
         for name, seconds in STANDBY_CLIENTS.items():
-            self.start_program(name, ROOT / "tests/system/standby/clients.py", seconds)
+            self.start_program(name, STANDBY_SCRIPT, seconds)
+        # Behind a proxy, an exactly-once job of librdkafka hangs when a node of 0.1 restarts. A
+        # transaction costs several times as much as a record.
+        direct = {"PROXY": primary.servers, "PAUSE_SECONDS": str(4 * PAUSE_SECONDS)}
+        self.start_program(DIRECT_CLIENT, STANDBY_SCRIPT, STANDBY_CLIENTS["confluent"], **direct)
         for name, limit in OWN_CLIENTS.items():
             self.start_program(name, ROOT / "tests/upgrade/clients.py", limit)
 
@@ -106,8 +114,8 @@ class Load:
         threading.Thread(target=client.listen, args=(consumer,), daemon=True).start()
         self.producers.append(start("produce"))
         threading.Thread(target=self.feed, args=(name, self.producers[-1]), daemon=True).start()
-        for task in ("transform", "work"):
-            start(task, f"{name}.{task}", f"{name}.{task}")
+        for task in RESULTS:
+            start(task, f"{name}.{task}", task)
         self.wait_for_progress()
         report(f"started: {name}")
 
@@ -123,14 +131,14 @@ class Load:
                 print(f"{value}:{value}", file=producer.stdin, flush=True)
                 self.clients[name].note("sent", value)
 
-    def start_program(self, name: str, script: Path, commit_seconds: float | None) -> None:
+    def start_program(
+        self, name: str, script: Path, commit_seconds: float | None, **overrides: str
+    ) -> None:
         client = self.clients[name] = Client((name,), commit_seconds)
-        # A transaction costs several times as much as a record.
-        pause = PAUSE_SECONDS * (4 if name == "confluent_once" else 1)
-        variables = self.variables | {"NAME": name, "PAUSE_SECONDS": str(pause)}
+        variables = self.variables | {"NAME": name, "PAUSE_SECONDS": str(PAUSE_SECONDS)} | overrides
         process = self.processes.start(name, [sys.executable, script], variables)
         threading.Thread(target=client.listen, args=(process,), daemon=True).start()
-        self.senders.append(process)
+        self.programs[name] = process
         self.wait_for_progress()
         report(f"started: {name}")
 
@@ -139,7 +147,8 @@ class Load:
 
     def wait_for_progress(self) -> None:
         """Waits until each client has received a value that it has sent after this call."""
-        last = {name: max(map(number_of, self.sent_by([name])), default=0) for name in self.clients}
+        running = self.clients.keys() - self.stopped
+        last = {name: max(map(number_of, self.sent_by([name])), default=0) for name in running}
 
         def has_continued(name: str) -> bool:
             own = (value for value in self.clients[name].values("got") if sender_of(value) == name)
@@ -147,17 +156,18 @@ class Load:
             return max(map(number_of, own), default=0) > last[name] + 1
 
         def check() -> None:
-            expect_none((it for it in self.clients if not has_continued(it)), "clients are stuck")
+            expect_none((it for it in running if not has_continued(it)), "clients are stuck")
 
         self.processes.wait_for("progress", check)
 
     def wait_for_deliveries(self) -> None:
         """Waits until the clients have received all values that are acknowledged now."""
-        sent = {name: self.sent_by(client.senders) for name, client in self.clients.items()}
+        running = self.clients.keys() - self.stopped
+        sent = {name: self.sent_by(self.clients[name].senders) for name in running}
 
         def check() -> None:
-            for name, client in self.clients.items():
-                expect_none(sent[name] - client.values("got"), f"{name} has not received")
+            for name, values in sent.items():
+                expect_none(values - self.clients[name].values("got"), f"{name} has not received")
 
         self.processes.wait_for("all acknowledged records", check)
 
@@ -175,8 +185,12 @@ class Load:
         for producer in self.producers:
             self.processes.expect_exit(producer)
         self.wait_for_deliveries()
-        for sender in self.senders:
-            self.processes.kill(sender)
+        for name in list(self.programs):
+            self.stop_program(name)
+
+    def stop_program(self, name: str) -> None:
+        self.processes.kill(self.programs.pop(name))
+        self.stopped.add(name)
 
 
 def create_topics(primary: Cluster) -> None:
