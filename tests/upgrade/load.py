@@ -1,4 +1,4 @@
-"""The applications, which run from before the first upgrade until after the switchover."""
+"""The applications, which start before the first upgrade and are never restarted."""
 
 import itertools
 import os
@@ -15,7 +15,7 @@ from cluster import Cluster
 from processes import ROOT, Process, report
 
 # The time between two records of a sender.
-PAUSE_SECONDS = 1 / float(os.environ.get("UPGRADE_RATE", "20"))
+PAUSE_SECONDS = 1 / float(os.environ.get("UPGRADE_RATE", "10"))
 LIBRARIES = ("python", "go", "rust")
 # The programs for other protocols, with the seconds of deliveries that an interruption can repeat.
 # Kafka's clients commit every five seconds. The rest is an allowance for a busy machine.
@@ -94,8 +94,8 @@ class Load:
         self.start_library("rust", release / "target/debug/examples/driver", servers)
         for name, seconds in STANDBY_CLIENTS.items():
             self.start_program(name, STANDBY_SCRIPT, seconds)
-        # Behind a proxy, an exactly-once job of librdkafka hangs when a node of 0.1 restarts. A
-        # transaction costs several times as much as a record.
+        # With 0.1, an exactly-once job of librdkafka hangs after losing all its connections, as it
+        # does behind a proxy. A transaction costs several times as much as a record.
         direct = {"PROXY": primary.servers, "PAUSE_SECONDS": str(4 * PAUSE_SECONDS)}
         self.start_program(DIRECT_CLIENT, STANDBY_SCRIPT, STANDBY_CLIENTS["confluent"], **direct)
         for name, limit in OWN_CLIENTS.items():
