@@ -78,7 +78,7 @@ def exit_after_failure(failure: threading.ExceptHookArgs) -> None:
     os._exit(1)
 
 
-def connect_aws(service: str) -> Any:
+def connect_aws(service: str, attempts: int) -> Any:
     return boto3.client(
         service,
         "eu-1",
@@ -87,20 +87,21 @@ def connect_aws(service: str) -> Any:
         aws_access_key_id="shop",
         aws_secret_access_key="-",
         aws_session_token=TOKEN,
-        # The SDK's own retries could store a message of a standard queue twice.
-        config=Config(retries={"total_max_attempts": 1}),
+        config=Config(retries={"total_max_attempts": attempts}),
     )
 
 
 class Queue:
     def __init__(self, is_fifo: bool) -> None:
-        self.sqs = connect_aws("sqs")
+        self.sqs = connect_aws("sqs", attempts=5)
+        # The SDK's own retries could store a message of a standard queue twice.
+        self.sender = connect_aws("sqs", attempts=1)
         attributes = {"VisibilityTimeout": "10"} | ({"FifoQueue": "true"} if is_fifo else {})
         name = f"{NAME}.fifo" if is_fifo else NAME
         self.url = self.sqs.create_queue(QueueName=name, Attributes=attributes)["QueueUrl"]
 
     def send(self, value: str, **options: str) -> None:
-        self.sqs.send_message(QueueUrl=self.url, MessageBody=value, **options)
+        self.sender.send_message(QueueUrl=self.url, MessageBody=value, **options)
 
     def receive(self) -> None:
         response = self.sqs.receive_message(
@@ -134,7 +135,7 @@ def use_sqs_fifo() -> None:
 
 def use_sns() -> None:
     queue = Queue(is_fifo=True)
-    sns = connect_aws("sns")
+    sns = connect_aws("sns", attempts=5)
     topic = sns.create_topic(Name="events.fifo", Attributes={"FifoTopic": "true"})["TopicArn"]
     described = queue.sqs.get_queue_attributes(QueueUrl=queue.url, AttributeNames=["QueueArn"])
     sns.subscribe(
