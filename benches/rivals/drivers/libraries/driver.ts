@@ -46,7 +46,9 @@ async function confluent(): Promise<Library> {
     async produce(count) {
       const sends: Promise<unknown>[] = []
       for (let sent = 0; sent < count; sent += 1000) {
-        const messages = records.slice(sent % records.length, (sent % records.length) + 1000)
+        const first = sent % records.length
+        // The client replaces the headers in the objects that it gets.
+        const messages = records.slice(first, first + 1000).map((record) => ({ ...record }))
         sends.push(producer.send({ topic: TOPIC, messages }))
         // This keeps about as much in flight as Quipu's buffer holds.
         await sends.at(-32)
