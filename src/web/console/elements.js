@@ -68,9 +68,12 @@ export function morph(from, to) {
 /** @type {(text: Content, ...path: (string | number)[]) => HTMLElement} */
 export const link = (text, ...path) => h('a', { href: addressOf(...path) }, text)
 
-/** @type {(text: Content, onclick: (event: any) => unknown, kind?: string) => HTMLButtonElement} */
-export const button = (text, onclick, kind = undefined) =>
-  h('button', { onclick, class: kind, type: 'button' }, text)
+/**
+ * Its key keeps `morph` from turning a button into another one under the pointer or the focus.
+ * @type {(text: Content, onclick: (event: any) => unknown, kind?: string) => HTMLButtonElement}
+ */
+export const button = (text, onclick, kind = undefined) => h('button',
+  { onclick, class: kind, type: 'button', 'data-key': typeof text === 'string' && text }, text)
 
 /** @type {(text: Content, isOn: boolean, onclick: () => unknown) => HTMLButtonElement} */
 export const toggle = (text, isOn, onclick) =>

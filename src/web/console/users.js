@@ -266,11 +266,12 @@ export async function users() {
     h('h1', {}, 'Users',
       h('small', {}, may('monitor') ? count(users.length) : 'you may see only your own user'),
       h('span.grow'), mayChange('admin') && button('New user', create, 'go')),
-    refused.length > 0 && [h('h2', {}, 'Refused in the last hour'), refused.map(finding)],
     table([['User', 'b'], ['May', 'w'], ['Writes', 'n'], ['Reads', 'n x'], ['Connections', 'n x'],
       ['Calls', 'n x'], ['Logins', 'm x'], ['Tokens expire', 'x']], users.map(row),
     'None yet, apart from the built-in administrator.'),
     picked && mayChange('admin') && actions(picked),
+    // These can appear at any time, and must not move the buttons.
+    refused.length > 0 && [h('h2', {}, 'Refused in the last hour'), refused.map(finding)],
     terminal('quipu user list'),
   ]
 }

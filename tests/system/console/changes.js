@@ -181,3 +181,17 @@ test('going back closes a dialog', async ({ page, button, dialog, open }) => {
   await page.goBack()
   await dialog.waitFor({ state: 'detached' })
 })
+
+test('a redrawing gives no focused button another action', async ({ page, open }) => {
+  await open('cluster')
+  const focused = await page.evaluate(async () => {
+    const { button, h, morph } = await import('/elements.js')
+    const row = (...texts) => h('div', {}, texts.map(text => button(text, () => {})))
+    const shown = row('Revoke', 'Rotate', 'Delete')
+    globalThis.document.body.append(shown)
+    shown.children[1].focus()
+    morph(shown, row('Rotate', 'Delete'))
+    return shown.querySelector(':focus')?.textContent
+  })
+  assert.notEqual(focused, 'Delete')
+})
