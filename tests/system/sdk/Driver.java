@@ -84,7 +84,8 @@ public final class Driver {
     var consumer = orders.consumer(args[0]).moreTopics(Arrays.copyOfRange(args, 3, args.length));
     consumer.run(
         record -> {
-          Thread.sleep(work);
+          // A sleep of zero gives up the processor, which takes long on a busy machine.
+          if (!work.isZero()) Thread.sleep(work);
           show(args[1], record);
         });
   }

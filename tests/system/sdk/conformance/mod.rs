@@ -150,11 +150,19 @@ impl Test {
         }
     }
 
+    /// Fails only if the programs stand still, because their speed depends on the machine.
     async fn wait_for_records(&self, output: &str, count: usize) {
-        wait_for(&format!("{count} records in {output}"), async || {
-            self.processed(output).len() >= count
-        })
-        .await;
+        let mut seen = 0;
+        while seen < count {
+            seen =
+                wait_for(&format!("more than {seen} of {count} records in {output}"), async || {
+                    let lines =
+                        fs::read_to_string(self.path(output)).unwrap().matches('\n').count();
+                    (lines > seen).then_some(lines)
+                })
+                .await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
 
     async fn members_come_and_go_during_a_backlog(&mut self) {
@@ -173,7 +181,7 @@ impl Test {
         let fast = self.start("calm", &["consume", "calm", "d", "0"]);
         self.wait_for_progress("calm", "d").await;
         leave(members.remove("c").unwrap()).await;
-        wait_for("the whole backlog", async || self.processed("calm").len() >= BACKLOG).await;
+        self.wait_for_records("calm", BACKLOG).await;
         self.wait_for_commits("calm").await;
         leave(fast).await;
         // A record that is skipped or repeated breaks this order, and so does a partition that two
@@ -376,15 +384,19 @@ impl Test {
     }
 
     async fn wait_for_commits(&self, group: &str) {
-        // The backlog of a worker grows during the faults, and most of all on a slow machine.
-        let wait = Wait::with_limit(&format!("the commits of {group}"), 3 * TIMEOUT);
-        wait.until(async || {
-            let offsets = self.client.fetch_offsets(group, Vec::new()).await.unwrap_or_default();
-            let is_done = offsets.iter().all(|found| found.lag == Some(0));
-            if is_done && !offsets.is_empty() { Ok(()) } else { Err(offsets) }
-        })
-        .await
-        .unwrap();
+        // The backlog of a worker grows during the faults, and most of all on a slow machine. So
+        // the time limit is for each step towards its end.
+        let mut left = u64::MAX;
+        while left > 0 {
+            let wait = Wait::with_limit(&format!("the commits of {group}"), 3 * TIMEOUT);
+            let smaller = wait.until(async || {
+                let offsets = self.client.fetch_offsets(group, vec![]).await.unwrap_or_default();
+                let lag: Option<u64> = offsets.iter().map(|found| found.lag).sum();
+                lag.filter(|lag| *lag < left && !offsets.is_empty()).ok_or(offsets)
+            });
+            left = smaller.await.unwrap();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
 
     #[track_caller]
