@@ -215,6 +215,7 @@ fn runbook(alert: &str, containing: &str, values: &[(&str, &str)]) -> String {
     let command =
         text.split('`').find(|part| part.starts_with("quipu ") && part.contains(containing));
     let command = command.unwrap().replace("TOPIC", "orders").replace("GROUP", "jobs");
+    let command = command.replace("QUEUE", "jobs");
     values.iter().fold(command, |command, (name, value)| command.replace(name, value))
 }
 
