@@ -18,7 +18,7 @@ job_replicas() {
 }
 
 job_simulation() {
-    QUIPU_SIM_SEEDS=100 step 'nodes with random faults' suite simulation random:: --skip twice
+    QUIPU_SIM_SEEDS=100 step 'nodes with random faults' suite simulation random::
 }
 
 job_scripts() {
@@ -79,6 +79,8 @@ job_kafka() {
 }
 
 job_pages() {
+    RUSTDOCFLAGS='-D warnings' step 'documentation of the crates' \
+        cargo doc --locked --workspace --no-deps --document-private-items
     step 'pages of the manual' slow pages:: --skip pages::install
 }
 

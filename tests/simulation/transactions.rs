@@ -233,6 +233,7 @@ async fn a_repeated_call_names_no_wrong_positions_after_partitions_were_added() 
 /// the begin of a transaction, but checked the batch behind it, the batch would find no open
 /// transaction.
 #[apply(simulated)]
+#[ignore = "is slow"]
 async fn a_transfer_of_leadership_aborts_no_write() {
     const WRITERS: usize = 30;
     const TRANSFERS: u64 = 60;

@@ -73,6 +73,7 @@ async fn the_logic_of_the_console_works_without_a_browser() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn people_do_their_work_in_the_console() {
     run_on_cluster(1, &["console.js"]).await;
 }

@@ -194,6 +194,7 @@ fn a_pair_behaves_like_its_twin() {
 
 /// Runs all kinds of clients together. Also fails if anything but the seed influences a run.
 #[test]
+#[ignore = "is slow"]
 fn a_seed_gives_the_same_run_twice() {
     Seeds { count: 2, is_repeated: true }.run(async || {
         let mut run = Run::start(&[COMMON, WITH_THREE_REPLICAS]).await;

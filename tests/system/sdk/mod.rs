@@ -66,10 +66,12 @@ conformance! {
         r#"go build -C "$ROOT/src/sdk/go" -race -o "$BUILD/driver" \
             "$ROOT/tests/system/sdk/driver.go""#,
         r#"GORACE=halt_on_error=1 exec ./driver "$@""#;
+    #[ignore = "takes minutes"]
     the_rust_library_conforms and rust_uses_a_wide_topic: All, "",
         r#"exec "$(dirname "$SERVER_PROGRAM")/examples/driver" "$@""#;
     the_typescript_library_conforms and typescript_uses_a_wide_topic: Thin, "", RUN_TYPESCRIPT;
     the_java_library_conforms and java_uses_a_wide_topic: Thin, BUILD_JAVA, RUN_JAVA;
+    #[ignore = "takes minutes"]
     generated_python_conforms: Generated,
         r#"python -m grpc_tools.protoc -I "$ROOT/proto" --python_out=. --grpc_python_out=. \
             "$ROOT"/proto/quipu/v1/*.proto"#,
