@@ -27,7 +27,7 @@ async fn a_group_is_created_with_an_explicit_start() {
     let output = quipu(&fake, &create, "").await;
     assert!(usage(&output).contains("--from is missing"), "{output:?}");
 
-    let start = ["--from", "group:audit", "--session-timeout", "10s", "-o", "json"];
+    let start = ["--from", "group:audit", "--session-timeout", "10s", "-o", "json", "--yes"];
     let group = json(&quipu(&fake, &[&create[..], &start].concat(), "").await);
     assert_eq!((&group["name"], &group["members"][0]["node_id"]), (&GROUP.into(), &1.into()));
     let created = fake.state().groups.created.remove(0);

@@ -169,7 +169,7 @@ async fn a_queue_with_its_own_topic_is_worked_off_and_purged() {
     nodes.run(&["topic", "create", "mails", "--partitions", "1", "--keep", "until-consumed"]);
     send(&["e", "f", "g", "h", "i"]).await;
     assert!(quipu("queue create mails").contains("--from earliest"));
-    nodes.run(&["group", "create", "readers", "--topic", "mails", "--from", "latest"]);
+    nodes.run(&["group", "create", "readers", "--topic", "mails", "--from", "latest", "--yes"]);
     assert!(quipu("queue delete readers").contains("not a queue"));
     assert!(quipu("topic alter mails --keep 7d").contains("have not finished"));
     assert_eq!(
