@@ -134,21 +134,23 @@ fn check_topics(
 
 /// Checks `from` as far as the cluster cannot, because it does not have the topics yet.
 fn check_start(name: &str, group: &Group, present: &Present) -> Result<(), String> {
-    let known = present.definitions.groups.get(name);
-    let mut added =
-        group.topics.iter().filter(|it| known.is_none_or(|old| !old.topics.contains(it)));
-    let is_absent = |topic: &&String| !is_pattern(topic) && !present.topics.contains_key(*topic);
-    let Some((start, text)) = group.from.as_ref().filter(|_| added.clone().next().is_some()) else {
+    let Some((start, text)) = &group.from else { return Ok(()) };
+    let known = present.definitions.groups.get(name).map_or(&[][..], |old| &old.topics);
+    let added = Vec::from_iter(group.topics.iter().filter(|topic| !known.contains(topic)));
+    if added.is_empty() {
+        // `from` applies only to topics that the group does not read yet.
         return Ok(());
-    };
+    }
+    let is_absent = |topic: &&String| !is_pattern(topic) && !present.topics.contains_key(*topic);
     let problem = match start {
         GroupStart::Group(other) if !present.groups.contains_key(other) => {
             Some(format!("the cluster has no group {other}"))
         }
         GroupStart::Group(_) => None,
-        GroupStart::At(OffsetSpec::Offset(1..)) => {
-            added.find(is_absent).map(|topic| format!("the new topic {topic} will be empty"))
-        }
+        GroupStart::At(OffsetSpec::Offset(1..)) => added
+            .into_iter()
+            .find(is_absent)
+            .map(|topic| format!("the new topic {topic} will be empty")),
         GroupStart::At(spec) => time_of(*spec)
             .filter(|time_ms| *time_ms > now_ms())
             .map(|_| "the time is in the future; to skip all records, use `latest`".to_owned()),
