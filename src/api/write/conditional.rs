@@ -164,14 +164,13 @@ async fn common_key(context: &Context, batch: Bytes) -> Result<Option<Bytes>, Er
 
 /// Appends a batch to the local replica if its condition holds. [`produce`] has made `position`.
 pub(super) async fn append(
-    context: &Context,
-    handle: &Handle,
-    checked: &ValidatedRequest,
-    position: &Position,
+    context: Context,
+    handle: Handle,
+    checked: ValidatedRequest,
+    position: Position,
 ) -> Result<ProduceResponse, Error> {
-    context.check_has_skipped(handle)?;
     let mut condition = Condition {
-        key: position.key.clone(),
+        key: position.key,
         offset: position.offsets[&checked.target.partition],
         budget: SCAN_BYTES_MAX,
         reader: handle.reader().clone(),
@@ -200,7 +199,7 @@ pub(super) async fn append(
         }
     }
     let scanned_bytes = (SCAN_BYTES_MAX - condition.budget) as u64;
-    match checked.checked_response(context, outcome).await {
+    match checked.checked_response(&context, outcome).await {
         Err(error) if error.reason() == Some(ErrorReason::ConditionFailed) => {
             Err(error.amend(|detail| {
                 detail.metadata.insert(SCANNED_BYTES.to_owned(), scanned_bytes.to_string());

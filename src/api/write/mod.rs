@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `produce`, `by_key`, `conditional` | Produce |
 //! | `produce_stream`, `oversized` | ProduceStream |
-//! | `submit`, `retry` | the batches of Kafka clients |
+//! | `submit` | the batches of Kafka clients |
+//! | `retry` | the difference between a retry and a reused id |
 //! | `event_times` | the limits on the timestamps of records |
 //! | `compression` | the compression of plain batches |
-//! | `leader_streams` | batches for other nodes |
+//! | `append`, `leader_streams` | the way of every batch to its leader |
 //! | `init_producer` | InitProducer |
 
+mod append;
 pub(crate) mod by_key;
 pub(crate) mod compression;
 pub mod conditional;

@@ -18,8 +18,8 @@ use futures_util::future::Either;
 use prost::Message as _;
 use quipu_engine::cluster::command::TopicConfig;
 use quipu_engine::partition::{
-    Acks, Appended, CONTINUES, FIRST_MESSAGE_ID, Handle, MAY_REPEAT_CHANGED, PendingAppend,
-    Rejection, RequestError, set_message_id,
+    Acks, Appended, CONTINUES, FIRST_MESSAGE_ID, MAY_REPEAT_CHANGED, PendingAppend, Rejection,
+    RequestError, set_message_id,
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
 use quipu_protocol::batch::{
@@ -27,16 +27,16 @@ use quipu_protocol::batch::{
 };
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{
-    Acks as ApiAcks, KafkaBatch, ProduceRequest, ProduceResponse, ProducerSequence,
+    Acks as ApiAcks, KafkaBatch, Position, ProduceRequest, ProduceResponse, ProducerSequence,
 };
-use quipu_protocol::types::{Level, NodeId, now_ms};
-use tokio::time::{Instant, timeout_at};
+use quipu_protocol::types::{Level, now_ms};
+use tokio::time::Instant;
 
+use super::append::{Forwarding, submit};
 use super::by_key::produce_by_key;
 use super::compression::Compression;
 use super::event_times::EventTimes;
-use super::{conditional, retry};
-use crate::context::Route;
+use super::retry;
 use crate::context::lookup::PartitionRef;
 use crate::counters::{Counters, add};
 use crate::leaders::{Kind, send_to_leader};
@@ -82,70 +82,11 @@ pub(crate) async fn store(
     call: RequestContext,
 ) -> Result<ProduceResponse, Error> {
     let kind = if checked.is_idempotent() { Kind::Command } else { Kind::Once };
-    send_to_leader(kind, call, |hint| attempt(context, checked, call, hint)).await
-}
-
-async fn attempt(
-    context: &Context,
-    checked: &ValidatedRequest,
-    call: RequestContext,
-    hint: Option<NodeId>,
-) -> Result<ProduceResponse, Error> {
-    match context.route(checked.target.log, hint) {
-        Route::Local(handle) => append(context, &handle, checked, call).await,
-        Route::Remote(node) if call.may_forward => forward(context, node, checked, call).await,
-        Route::Remote(_) | Route::Unknown => Err(context.not_leader(checked.target.log)),
-    }
-}
-
-async fn append(
-    context: &Context,
-    handle: &Handle,
-    checked: &ValidatedRequest,
-    call: RequestContext,
-) -> Result<ProduceResponse, Error> {
-    if let Some(position) = &checked.request.unchanged_since
-        && !checked.is_lookup()
-    {
-        let appending = Box::pin(conditional::append(context, handle, checked, position));
-        return timeout_at(call.deadline, appending).await.unwrap_or(Err(Error::OutcomeUnknown));
-    }
-    let appending = submit_to(context, handle, checked, call).await?;
-    let outcome = checked.outcome(context, appending);
-    timeout_at(call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
-}
-
-/// Submits a batch to the local replica. Waits for space in its queue, but not for the outcome.
-pub(super) async fn submit_to(
-    context: &Context,
-    handle: &Handle,
-    checked: &ValidatedRequest,
-    call: RequestContext,
-) -> Result<PendingAppend, Error> {
-    context.check_has_skipped(handle)?;
-    let batch = checked.batch.clone();
-    let submitted = async {
-        match checked.transaction {
-            _ if checked.is_lookup() => handle.look_up(batch),
-            Some(transaction) if transaction.number > 0 => {
-                handle.begin_and_submit(transaction, batch, checked.acks).await
-            }
-            _ => handle.submit(batch, checked.acks).await,
-        }
+    let attempt = |hint| async move {
+        let appending = submit(context, checked, Forwarding::Call(hint), call).await;
+        appending.outcome(context, checked, call).await
     };
-    let submitted = timeout_at(call.deadline, submitted).await.map_err(|_| Error::Overloaded)?;
-    Ok(submitted?)
-}
-
-async fn forward(
-    context: &Context,
-    node: NodeId,
-    checked: &ValidatedRequest,
-    call: RequestContext,
-) -> Result<ProduceResponse, Error> {
-    checked.check_is_wanted(context)?;
-    let forwarded = context.forward(node, checked.to_forward(), call);
-    timeout_at(call.deadline, forwarded).await.unwrap_or(Err(Error::OutcomeUnknown))
+    send_to_leader(kind, call, attempt).await
 }
 
 /// Checks a request. Follows the newest metadata if necessary.
@@ -391,8 +332,7 @@ pub(crate) struct ValidatedRequest {
     pub target: PartitionRef,
     pub batch: storage::Entry,
     pub(super) acks: Acks,
-    /// The transaction of the batch. If its `number` is not 0, [`submit_to`] first begins the
-    /// transaction in the partition.
+    /// The transaction of the batch.
     transaction: Option<TransactionRef>,
     /// The request for other nodes.
     request: ProduceRequest,
@@ -458,14 +398,17 @@ impl ValidatedRequest {
         Self::new(ProduceRequest { is_lookup: true, ..request }, target, summary, crc, Level::FIRST)
     }
 
-    /// Submits the batch to the local replica if there is memory for it at once.
-    pub(super) fn try_submit(&self, handle: &Handle) -> Result<PendingAppend, RequestError> {
-        let batch = self.batch.clone();
-        if self.is_lookup() { handle.look_up(batch) } else { handle.try_submit(batch, self.acks) }
+    pub(super) fn is_lookup(&self) -> bool {
+        self.request.is_lookup
     }
 
-    fn is_lookup(&self) -> bool {
-        self.request.is_lookup
+    pub(super) fn condition(&self) -> Option<&Position> {
+        self.request.unchanged_since.as_ref()
+    }
+
+    /// Returns the transaction of the batch, unless its client has begun it in the partition.
+    pub(super) fn transaction_to_begin(&self) -> Option<TransactionRef> {
+        self.transaction.filter(|transaction| transaction.number > 0)
     }
 
     /// Makes the batch a part of a transaction. `base_sequence` is the number of records before it
@@ -514,15 +457,6 @@ impl ValidatedRequest {
         ProduceRequest { topic_id, crc, ..self.request.clone() }
     }
 
-    /// Waits for the result of the local replica.
-    pub(super) async fn outcome(
-        &self,
-        context: &Context,
-        appending: PendingAppend,
-    ) -> Result<ProduceResponse, Error> {
-        self.checked_response(context, appending.outcome().await).await
-    }
-
     /// Like [`Self::response`], and fails if a duplicate differs from the stored batch.
     pub(super) async fn checked_response(
         &self,
@@ -537,8 +471,8 @@ impl ValidatedRequest {
         self.response(context, appended)
     }
 
-    /// Like [`Self::outcome`], but returns `None` if the result needs a wait.
-    pub(super) fn try_outcome(
+    /// Like [`Self::checked_response`], but returns `None` if the result needs a wait.
+    pub(super) fn try_response(
         &self,
         context: &Context,
         appending: &mut PendingAppend,

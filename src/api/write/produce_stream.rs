@@ -22,27 +22,22 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Either, FutureExt as _, select};
 use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _, unfold};
 use prost::{DecodeError, Message as _};
-use quipu_engine::partition::{PendingAppend, RequestError};
-use quipu_engine::raft::SubmitError;
 use quipu_protocol::proto::Method;
 use quipu_protocol::proto::access::{Guarded, Need, Object, Permission};
-use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::stream::{BytesList, DecodeMessage, Share};
 use quipu_protocol::proto::v1::produce_stream_response::Outcome;
-use quipu_protocol::proto::v1::{ProduceResponse, ProduceStreamRequest, ProduceStreamResponse};
+use quipu_protocol::proto::v1::{ProduceStreamRequest, ProduceStreamResponse};
 use quipu_protocol::types::LogId;
-use tokio::sync::oneshot::error::TryRecvError;
-use tokio::time::timeout_at;
 
+use super::append::{Appending, Forwarding, Produced, submit};
 use super::leader_streams::LeaderStreams;
 use super::produce::{ValidatedRequest, check, check_for, no_partition};
 use super::{conditional, oversized};
-use crate::context::Route;
 use crate::context::lookup::is_missing;
 use crate::error::AccessError;
 use crate::lifetime::{Messages, StreamContext};
 use crate::limits::quota::Throttle;
-use crate::peer::{CallError, CallSource, RequestContext, ResponseReceiver};
+use crate::peer::{CallSource, RequestContext};
 use crate::{Context, Error};
 
 /// The longest wait of a request for the quota. Clients give up a stream that has not responded for
@@ -334,52 +329,16 @@ impl ProduceStream {
     /// Sends a batch to the leader of its partition. If there is no space for it, it is delayed.
     fn send(&mut self, info: RequestInfo, checked: ValidatedRequest) {
         let log = checked.target.log;
-        let state = match self.leaders.route(&self.context, log) {
-            Route::Local(handle) if let Err(error) = self.context.check_has_skipped(&handle) => {
-                State::Failed(Some(error))
+        let forwarding = Forwarding::Streams(&mut self.leaders);
+        let submission = submit(&self.context, &checked, forwarding, info.call);
+        let item = move |appending| info.item(State::Submitted(appending, Box::new(checked)));
+        match submission {
+            Either::Left(appending) => self.push(Some(log), item(appending.into_inner())),
+            Either::Right(waiting) => {
+                let sent = async move { Delayed::Sent(log, item(waiting.await)) };
+                self.delayed = Some(Box::pin(sent));
             }
-            Route::Local(handle) => match checked.try_submit(&handle) {
-                Ok(submitted) => State::Local(submitted, Box::new(checked)),
-                Err(RequestError::Overloaded(SubmitError::Overloaded)) => {
-                    self.delayed = Some(Box::pin(async move {
-                        let submit = handle.submit(checked.batch.clone(), checked.acks);
-                        let state = match timeout_at(info.call.deadline, submit).await {
-                            Ok(Ok(submitted)) => State::Local(submitted, Box::new(checked)),
-                            Ok(Err(error)) => State::Failed(Some(error.into())),
-                            Err(_) => State::Failed(Some(Error::Overloaded)),
-                        };
-                        Delayed::Sent(log, info.item(state))
-                    }));
-                    return;
-                }
-                Err(error) => State::Failed(Some(error.into())),
-            },
-            Route::Remote(node) if info.call.may_forward => {
-                if let Err(error) = checked.check_is_wanted(&self.context) {
-                    return self.push(Some(log), info.failed(error));
-                }
-                let stream = match self.leaders.stream(&self.context, node, info.call.trace) {
-                    Ok(stream) => stream,
-                    Err(error) => return self.push(Some(log), info.failed(error)),
-                };
-                match stream.try_send(checked.to_forward()) {
-                    Ok(outcome) => State::Remote(outcome),
-                    Err(request) => {
-                        let sending = stream.send(request);
-                        self.delayed = Some(Box::pin(async move {
-                            let state = match timeout_at(info.call.deadline, sending).await {
-                                Ok(outcome) => State::Remote(outcome),
-                                Err(_) => State::Failed(Some(Error::Overloaded)),
-                            };
-                            Delayed::Sent(log, info.item(state))
-                        }));
-                        return;
-                    }
-                }
-            }
-            Route::Remote(_) | Route::Unknown => State::Failed(Some(self.context.not_leader(log))),
-        };
-        self.push(Some(log), info.item(state));
+        }
     }
 
     /// Adds a request to the queue of its partition. A request without a partition has failed and
@@ -444,9 +403,6 @@ impl ProduceStream {
     }
 }
 
-/// The outcome of a request.
-pub(super) type Produced = Result<ProduceResponse, Error>;
-
 /// The number and the size of a request.
 #[derive(Debug, Clone, Copy)]
 struct RequestInfo {
@@ -464,11 +420,8 @@ struct InFlightRequest {
 
 /// The source of a request's outcome.
 enum State {
-    /// The partition's replica on this node.
-    Local(PendingAppend, Box<ValidatedRequest>),
-    /// The leader's node.
-    Remote(ResponseReceiver),
-    /// The request has failed. The error is taken once.
+    Submitted(Appending, Box<ValidatedRequest>),
+    /// The request has failed a check. The error is taken once.
     Failed(Option<Error>),
 }
 
@@ -486,46 +439,18 @@ impl InFlightRequest {
     /// Returns the outcome if it is known. Must not be called again after that.
     fn try_outcome(&mut self, context: &Context) -> Option<Produced> {
         match &mut self.state {
-            State::Local(submitted, checked) => checked.try_outcome(context, submitted),
-            State::Remote(outcome) => match outcome.try_recv() {
-                Err(TryRecvError::Empty) => None,
-                received => Some(of_remote(received.ok())),
-            },
+            State::Submitted(appending, checked) => appending.try_outcome(context, checked),
             State::Failed(error) => error.take().map(Err),
         }
     }
 
-    /// Waits for the outcome. It is unknown after the deadline of the request, or if the disk of
-    /// this node hangs.
     async fn outcome(self, context: &Context) -> Produced {
-        let outcome = async {
-            match self.state {
-                State::Local(submitted, checked) => checked.outcome(context, submitted).await,
-                State::Remote(outcome) => of_remote(outcome.await.ok()),
-                State::Failed(error) => Err(error.unwrap_or(Error::OutcomeUnknown)),
+        match self.state {
+            State::Submitted(appending, checked) => {
+                appending.outcome(context, &checked, self.info.call).await
             }
-        };
-        timeout_at(self.info.call.deadline, outcome).await.unwrap_or(Err(Error::OutcomeUnknown))
-    }
-}
-
-/// Returns the outcome of a request that was forwarded, or adds a reason to an error of the
-/// connection.
-///
-/// DURABILITY: without an outcome, the other node may have stored the batch. This node is stopping,
-/// for example because its disk has failed.
-pub(super) fn of_remote(received: Option<Result<ProduceResponse, CallError>>) -> Produced {
-    let error = match received {
-        Some(Ok(response)) => return Ok(response),
-        Some(Err(error)) => Error::from(error),
-        None => return Err(Error::OutcomeUnknown),
-    };
-    if error.reason().is_some() {
-        return Err(error);
-    }
-    match error.effect() {
-        Effect::NotApplied => Err(Error::NoLeader),
-        Effect::Unknown | Effect::Final => Err(Error::OutcomeUnknown),
+            State::Failed(error) => Err(error.unwrap_or(Error::OutcomeUnknown)),
+        }
     }
 }
 
@@ -533,15 +458,5 @@ async fn resume(delayed: &mut Option<BoxFuture<'static, Delayed>>) -> Delayed {
     match delayed {
         Some(delayed) => delayed.await,
         None => std::future::pending().await,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_forwarded_batch_without_an_outcome_may_be_stored() {
-        assert!(matches!(of_remote(None), Err(Error::OutcomeUnknown)));
     }
 }

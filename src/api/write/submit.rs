@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quipu_engine::partition::PendingAppend;
 use quipu_protocol::batch::{Limits, Scratch, Uncompressed, kafka, verify};
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{Acks, ErrorReason, KafkaBatch, ProduceRequest, ProducerSequence};
@@ -22,15 +21,15 @@ use quipu_protocol::types::{LogId, NodeId};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::{Instant, timeout_at};
 
+use super::append::{self, Appending, Forwarding, Produced};
 use super::compression::Compression;
 use super::event_times::EventTimes;
 use super::leader_streams::LeaderStreams;
-use super::produce::{ValidatedRequest, batch_limits, converted_limits, submit_to};
-use super::produce_stream::{Produced, of_remote};
+use super::produce::{ValidatedRequest, batch_limits, converted_limits};
 use super::retry;
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
-use crate::peer::{Backoff, RequestContext, ResponseReceiver};
+use crate::peer::{Backoff, RequestContext};
 use crate::progress::room;
 use crate::{Context, Error};
 
@@ -90,20 +89,12 @@ pub(crate) async fn convert(
 /// A batch that was sent to the leader of its partition.
 pub struct Submitted {
     context: Context,
-    appending: Result<Appending, Error>,
+    appending: Appending,
     checked: ValidatedRequest,
     call: RequestContext,
     submitted_at: Instant,
     /// See [`Lane::unanswered`].
     _in_lane: Option<OwnedRwLockReadGuard<()>>,
-}
-
-/// The source of a batch's outcome.
-enum Appending {
-    /// The partition's replica on this node.
-    Here(PendingAppend),
-    /// The leader's node.
-    There(ResponseReceiver),
 }
 
 /// The streams over which one Kafka connection sends batches to the leaders on other nodes.
@@ -153,22 +144,10 @@ impl Leaders {
         context: &Context,
         checked: &ValidatedRequest,
         call: RequestContext,
-    ) -> Result<Appending, Error> {
-        let log = checked.target.log;
-        let route = self.lock().route(context, log);
-        match route {
-            Route::Local(handle) => {
-                submit_to(context, &handle, checked, call).await.map(Appending::Here)
-            }
-            Route::Remote(node) if call.may_forward => {
-                checked.check_is_wanted(context)?;
-                let sending =
-                    self.lock().stream(context, node, call.trace)?.send(checked.to_forward());
-                let sent = timeout_at(call.deadline, sending).await;
-                sent.map(Appending::There).map_err(|_| Error::Overloaded)
-            }
-            Route::Remote(_) | Route::Unknown => Err(context.not_leader(log)),
-        }
+    ) -> Appending {
+        let submission =
+            append::submit(context, checked, Forwarding::Streams(&mut self.lock()), call);
+        submission.await
     }
 }
 
@@ -222,22 +201,6 @@ pub async fn submit(
     Ok(Submitted { context: context.clone(), appending, checked, call, submitted_at, _in_lane })
 }
 
-/// Waits for the result of an append.
-async fn outcome_of(
-    context: &Context,
-    appending: Result<Appending, Error>,
-    checked: &ValidatedRequest,
-    call: RequestContext,
-) -> Produced {
-    let produced = async {
-        match appending? {
-            Appending::Here(appending) => checked.outcome(context, appending).await,
-            Appending::There(outcome) => of_remote(outcome.await.ok()),
-        }
-    };
-    timeout_at(call.deadline, produced).await.unwrap_or(Err(Error::OutcomeUnknown))
-}
-
 /// Returns true if a batch was not stored, only because it did not reach a leader that was ready.
 ///
 /// DURABILITY: the node resends only these batches. After an unknown outcome, a second attempt
@@ -262,7 +225,7 @@ impl Submitted {
         may_reuse_sequence: bool,
     ) -> Produced {
         let Self { ref context, appending, mut checked, call, submitted_at, _in_lane } = self;
-        let mut stored = outcome_of(context, appending, &checked, call).await;
+        let mut stored = appending.outcome(context, &checked, call).await;
         let give_up_at = call.deadline.min(submitted_at + LEADER_WAIT_MAX);
         let mut pauses = Backoff::default();
         while call.may_forward
@@ -271,7 +234,7 @@ impl Submitted {
         {
             leaders.lock().note(checked.target.log, stored.as_ref().err());
             let appending = leaders.append(context, &checked, call).await;
-            stored = outcome_of(context, appending, &checked, call).await;
+            stored = appending.outcome(context, &checked, call).await;
         }
         let reason = stored.as_ref().err().and_then(Error::reason);
         if let Some(ErrorReason::UnknownProducerId | ErrorReason::OutOfOrderSequence) = reason {
@@ -287,7 +250,7 @@ impl Submitted {
                 checked.continue_after_gap();
             }
             let appending = leaders.append(context, &checked, call).await;
-            stored = outcome_of(context, appending, &checked, call).await;
+            stored = appending.outcome(context, &checked, call).await;
         }
         leaders.lock().note(checked.target.log, stored.as_ref().err());
         let stored = stored?;
