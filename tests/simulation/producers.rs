@@ -146,6 +146,57 @@ async fn a_record_with_a_message_id_is_stored_once_by_any_client() {
     assert!(matches!(reserved, Err(Error::InvalidRequest(_))), "{reserved:?}");
 }
 
+fn message(id: &str, key: Option<&str>, value: &str) -> ProduceRequest {
+    let key = key.map(|key| key.to_owned().into());
+    let record = LogRecord { key, value: Some(value.to_owned().into()), ..Default::default() };
+    let batch = RecordBatch { records: vec![record], ..RecordBatch::default() };
+    ProduceRequest {
+        topic: TOPIC.to_owned(),
+        batch: batch.encode_to_vec().into(),
+        message_id: id.to_owned(),
+        ..ProduceRequest::default()
+    }
+}
+
+#[apply(simulated)]
+async fn a_reused_message_id_is_refused_after_its_record_is_deleted() {
+    let (mut cluster, leader, _) = start_with_follower().await;
+    let client = cluster.client();
+    client.call(message("order-1", None, "3 cups")).await.unwrap();
+    client.delete_records(TOPIC, 0, 1).await.unwrap();
+    cluster.node(leader).kill();
+    assert!(client.call(message("order-1", None, "3 cups")).await.unwrap().is_duplicate);
+    let reused = client.call(message("order-1", None, "4 cups")).await.unwrap_err();
+    assert_eq!(reused.reason(), ErrorReason::IdReused, "{reused}");
+}
+
+#[apply(simulated)]
+async fn a_message_is_stored_once_although_partitions_are_added() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new(TOPIC).partitions(2)).await.unwrap();
+    let order = |n: u64, value| {
+        let key = format!("customer-{n}");
+        message(&format!("order-{n}"), n.is_multiple_of(2).then_some(&key), value)
+    };
+    let mut first = Vec::new();
+    for count in [3, 7] {
+        for _ in 0..10 {
+            let stored = client.call(order(first.len() as u64, "3 cups")).await.unwrap();
+            assert!(!stored.is_duplicate);
+            first.push(stored.positions);
+        }
+        client.add_partitions(TOPIC, count).await.unwrap();
+    }
+    for (n, first) in (0..).zip(first) {
+        assert_eq!(client.call(order(n, "3 cups")).await.unwrap().positions, first);
+        let reused = client.call(order(n, "4 cups")).await.unwrap_err();
+        assert_eq!(reused.reason(), ErrorReason::IdReused, "{reused}");
+    }
+    let ends = client.list_offsets(TOPIC, Vec::new(), OffsetSpec::Latest).await.unwrap();
+    assert_eq!(ends.iter().map(|end| end.offset).sum::<u64>(), 20);
+}
+
 #[apply(simulated)]
 async fn a_full_disk_rejects_batches_until_it_has_space() {
     let cluster = Cluster::start(1).await;

@@ -7,6 +7,7 @@
 use quipu_protocol::batch::{self, Limits, Scratch, plain_bytes};
 use quipu_protocol::proto::v1::WriteRequest;
 
+use crate::write::retry::hash_fields;
 use crate::{Context, Error};
 
 /// Returns the checksum of a request, which is never 0.
@@ -39,10 +40,7 @@ pub(super) async fn checksum(context: &Context, request: &WriteRequest) -> Resul
 
 fn crc_of<const N: usize>(fields: [Option<&[u8]>; N]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    for field in fields {
-        hasher.update(&field.map_or(u32::MAX, |bytes| bytes.len() as u32).to_le_bytes());
-        hasher.update(field.unwrap_or_default());
-    }
+    hash_fields(&mut hasher, fields);
     // A CRC is linear, so sums of similar records would often be equal without this step.
     let crc = u64::from(hasher.finalize());
     let mixed = (crc << 32 | crc).wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -23,7 +23,7 @@ use quipu_engine::partition::{
 };
 use quipu_engine::storage::{self, Kind as EntryKind, TRANSACTIONAL};
 use quipu_protocol::batch::{
-    self, Scratch, Summary, Uncompressed, Verified, decompressed_bytes, payload_crc, received_bytes,
+    self, Scratch, Summary, Uncompressed, Verified, decompressed_bytes, plain_bytes, received_bytes,
 };
 use quipu_protocol::proto::internal::TransactionRef;
 use quipu_protocol::proto::v1::{
@@ -132,19 +132,14 @@ fn check_batch(
     target: PartitionRef,
 ) -> Computation<ValidatedRequest> {
     if request.is_lookup {
-        return Either::Left(ready(ValidatedRequest::lookup(request, target)));
+        let context = context.clone();
+        return Either::Right(Box::pin(async move { lookup(&context, request, target).await }));
     }
     let admission = match admit(context, &request, target) {
         Either::Left(admitted) => match admitted.into_inner() {
-            Ok(Admitted { batch, summary, crc }) if !room::is_limited_here(context, &target) => {
-                let request = ProduceRequest { batch, ..request };
-                return Either::Left(ready(ValidatedRequest::new(
-                    request,
-                    target,
-                    summary,
-                    crc,
-                    context.level(),
-                )));
+            Ok(admitted) if !room::is_limited_here(context, &target) => {
+                let checked = ValidatedRequest::new(request, target, admitted, context.level());
+                return Either::Left(ready(checked));
             }
             admitted => Either::Left(ready(admitted)),
         },
@@ -152,12 +147,11 @@ fn check_batch(
     };
     let context = context.clone();
     Either::Right(Box::pin(async move {
-        let Admitted { batch, summary, crc } = match admission.await {
+        let admitted = match admission.await {
             Ok(admitted) => admitted,
             Err(refusal) => return find_first_attempt(&context, request, target, refusal).await,
         };
-        let request = ProduceRequest { batch, ..request };
-        let checked = ValidatedRequest::new(request, target, summary, crc, context.level())?;
+        let checked = ValidatedRequest::new(request, target, admitted, context.level())?;
         if room::is_limited_here(&context, &target)
             && let Err(refusal) = room::check(&context, &target, &checked.batch).await
         {
@@ -182,10 +176,10 @@ async fn find_first_attempt(
     if !request.transaction.is_empty() || request.kafka() != KafkaBatch::Unspecified {
         return Err(refusal);
     }
-    let lookup = ValidatedRequest::lookup(request, target);
-    let Some(lookup) = lookup.ok().filter(ValidatedRequest::is_idempotent) else {
+    if request.producer.is_none() && request.message_id.is_empty() {
         return Err(refusal);
-    };
+    }
+    let Ok(lookup) = lookup(context, request, target).await else { return Err(refusal) };
     let call = RequestContext::with_default_timeout(CallSource::INTERNAL);
     let call = RequestContext { deadline: Instant::now() + LOOKUP_TIMEOUT, ..call };
     match Box::pin(store(context, &lookup, call)).await {
@@ -195,11 +189,25 @@ async fn find_first_attempt(
     }
 }
 
+/// Creates a request that only looks for an earlier attempt, so the topic need not accept its batch.
+async fn lookup(
+    context: &Context,
+    request: ProduceRequest,
+    target: PartitionRef,
+) -> Result<ValidatedRequest, Error> {
+    let inspect = inspection(&request, batch::Limits::LARGEST, false);
+    let admitted = context.compute(plain_bytes(&request.batch), inspect).await?;
+    let request = ProduceRequest { is_lookup: true, ..request };
+    ValidatedRequest::new(request, target, admitted, context.level())
+}
+
 /// A valid batch, in the form in which it is forwarded and stored.
-struct Admitted {
-    batch: Bytes,
-    summary: Summary,
-    crc: u32,
+pub(super) struct Admitted {
+    pub batch: Bytes,
+    pub summary: Summary,
+    pub crc: u32,
+    /// The checksum of the keys and values, if the request has a message id.
+    pub content_crc: Option<u32>,
 }
 
 /// Checks that a topic accepts a batch, and compresses the batch if that is worthwhile.
@@ -225,10 +233,10 @@ fn admit(
         return context.compute(0, validate);
     };
     context.compute(request.batch.len(), move |scratch| {
-        let Admitted { batch, summary, crc } = validate(scratch)?;
+        let Admitted { batch, summary, crc, content_crc } = validate(scratch)?;
         let uncompressed = Uncompressed { plain: &batch, summary, crc, head: &[] };
         let (batch, summary) = compression.apply(uncompressed, scratch).unwrap_or((batch, summary));
-        Ok(Admitted { batch, summary, crc })
+        Ok(Admitted { batch, summary, crc, content_crc })
     })
 }
 
@@ -243,14 +251,24 @@ fn validation(
         // The node that converted this Kafka batch has checked its original size already.
         limits = converted_limits(&target.config, decompressed_bytes(&request.batch).is_some());
     }
+    inspection(request, limits, target.needs_keys)
+}
+
+fn inspection(
+    request: &ProduceRequest,
+    limits: batch::Limits,
+    needs_keys: bool,
+) -> impl FnOnce(&mut Scratch) -> Result<Admitted, Error> + use<> {
     let batch = request.batch.clone();
     let crc = request.crc;
+    let has_message_id = !request.message_id.is_empty();
     move |scratch| {
         let verified = batch::verify(&batch, crc, &limits, scratch)?;
-        if target.needs_keys {
+        if needs_keys {
             check_keys(&verified)?;
         }
-        Ok(Admitted { summary: verified.summary(), crc: verified.crc(), batch })
+        let content_crc = has_message_id.then(|| retry::content_crc(&verified));
+        Ok(Admitted { summary: verified.summary(), crc: verified.crc(), content_crc, batch })
     }
 }
 
@@ -347,10 +365,11 @@ impl ValidatedRequest {
     pub(super) fn new(
         request: ProduceRequest,
         target: PartitionRef,
-        summary: Summary,
-        crc: u32,
+        admitted: Admitted,
         level: Level,
     ) -> Result<Self, Error> {
+        let Admitted { batch, summary, crc, content_crc } = admitted;
+        let request = ProduceRequest { batch, ..request };
         let acks = acks_of(request.acks)?;
         let mut batch = storage::Entry::new(EntryKind::Records, 0, 0, request.batch.clone(), crc)
             .with_records(0, summary.record_count);
@@ -377,7 +396,8 @@ impl ValidatedRequest {
         }
         if !request.message_id.is_empty() {
             check_message_id(&request, summary.record_count)?;
-            set_message_id(&mut batch.header, &request.message_id);
+            let content_crc = if level >= Level::SECOND { content_crc } else { None };
+            set_message_id(&mut batch.header, &request.message_id, content_crc);
         }
         let transaction = if request.transaction.is_empty() {
             None
@@ -389,13 +409,6 @@ impl ValidatedRequest {
             batch.header.flags |= TRANSACTIONAL;
         }
         Ok(Self { target, batch, acks, transaction, request, read_at: Instant::now() })
-    }
-
-    /// Creates a request that only looks for an earlier attempt, so the batch need not be valid.
-    fn lookup(request: ProduceRequest, target: PartitionRef) -> Result<Self, Error> {
-        let summary = batch::skim(&request.batch, &batch::Limits::LARGEST)?;
-        let crc = payload_crc(&request.batch);
-        Self::new(ProduceRequest { is_lookup: true, ..request }, target, summary, crc, Level::FIRST)
     }
 
     pub(super) fn is_lookup(&self) -> bool {
@@ -501,6 +514,11 @@ impl ValidatedRequest {
             RequestError::NotLeader { .. } => context.not_leader(self.target.log),
             RequestError::Rejected(Rejection::ReadOnlyMirror | Rejection::Sealed) => {
                 context.read_only_error(&self.request.topic)
+            }
+            RequestError::Rejected(Rejection::SequenceReused { base_offset, .. })
+                if self.has_message_id() =>
+            {
+                retry::id_reused(self, base_offset)
             }
             // The leader looks for an earlier attempt before it rejects for these reasons.
             RequestError::Rejected(Rejection::NotStored | Rejection::Conflict(_))

@@ -6,11 +6,12 @@
 //!
 //! DURABILITY: the node would then acknowledge records that it does not have. So the leader's node
 //! compares the records before it acknowledges a duplicate. If the stored records are gone, the
-//! duplicate passes, unless the client may be kafkajs.
+//! [`content_crc`] that the partition keeps with a message id decides. A Kafka batch then passes,
+//! unless the client may be kafkajs.
 
 use quipu_engine::partition::{FetchError, Handle, Rejection, RequestError};
 use quipu_engine::storage::{self, Access, Entry};
-use quipu_protocol::batch::{Scratch, kafka, plain_bytes};
+use quipu_protocol::batch::{Scratch, Verified, kafka, plain_bytes};
 use quipu_protocol::proto::v1::{FetchRequest, StoredBatch};
 use quipu_protocol::types::LogId;
 
@@ -136,9 +137,34 @@ async fn compare(
     } else if is_from_kafka {
         Err(sequence_reused(checked, base_offset))
     } else {
-        let PartitionRef { topic_id, partition, .. } = checked.target;
-        Err(Error::MessageIdReused { topic_id, partition, base_offset }.not_stored())
+        Err(id_reused(checked, base_offset))
     }
+}
+
+/// Returns the checksum of the keys and values of a batch. Partitions store it, so it must never
+/// change.
+pub(super) fn content_crc(batch: &Verified<'_>) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    for record in batch.records() {
+        hash_fields(&mut hasher, [record.key, record.value]);
+    }
+    hasher.finalize()
+}
+
+/// Adds fields to a checksum, each after its length.
+pub(crate) fn hash_fields<const N: usize>(
+    hasher: &mut crc32fast::Hasher,
+    fields: [Option<&[u8]>; N],
+) {
+    for field in fields {
+        hasher.update(&field.map_or(u32::MAX, |bytes| bytes.len() as u32).to_le_bytes());
+        hasher.update(field.unwrap_or_default());
+    }
+}
+
+pub(super) fn id_reused(checked: &ValidatedRequest, base_offset: u64) -> Error {
+    let PartitionRef { topic_id, partition, .. } = checked.target;
+    Error::MessageIdReused { topic_id, partition, base_offset }.not_stored()
 }
 
 fn sequence_reused(checked: &ValidatedRequest, base_offset: u64) -> Error {

@@ -25,7 +25,7 @@ use super::append::{self, Appending, Forwarding, Produced};
 use super::compression::Compression;
 use super::event_times::EventTimes;
 use super::leader_streams::LeaderStreams;
-use super::produce::{ValidatedRequest, batch_limits, converted_limits};
+use super::produce::{Admitted, ValidatedRequest, batch_limits, converted_limits};
 use super::retry;
 use crate::context::Route;
 use crate::context::lookup::PartitionRef;
@@ -170,7 +170,6 @@ pub async fn submit(
     let request = ProduceRequest {
         topic: topic.to_owned(),
         partition: Some(target.partition),
-        batch: records.batch,
         acks: acks.into(),
         producer,
         kafka: KafkaBatch::Next.into(),
@@ -186,8 +185,9 @@ pub async fn submit(
         },
         ..ProduceRequest::default()
     };
-    let checked =
-        ValidatedRequest::new(request, target, records.summary, records.crc, context.level())?;
+    let kafka::KafkaBatch { batch, summary, crc, .. } = records;
+    let admitted = Admitted { batch, summary, crc, content_crc: None };
+    let checked = ValidatedRequest::new(request, target, admitted, context.level())?;
     if room::is_limited_here(context, &target) {
         room::check(context, &target, &checked.batch).await?;
     }

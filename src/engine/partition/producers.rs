@@ -38,10 +38,10 @@ use quipu_protocol::types::{is_sequence_from, sequence_after, sequence_distance}
 
 use super::command::{Command, InitProducer, Reply};
 use super::error::Rejection;
-use super::message_ids::{FIRST_MESSAGE_ID, MessageIds};
+use super::message_ids::{FIRST_MESSAGE_ID, MessageId, MessageIds};
 use super::state::{Effect, State};
 use super::transaction::{EndTransaction, OPEN_TRANSACTIONS_MAX, OpenTransaction};
-use crate::storage::{EntryHeader, Kind};
+use crate::storage::{EntryHeader, HAS_CONTENT_CRC, Kind};
 
 /// Number of batches kept of each producer, which limits the batches in flight.
 pub const RECENT_BATCHES_MAX: usize = 8;
@@ -70,6 +70,8 @@ pub struct ProducerBatchId {
     pub continues: bool,
     /// True if the batch belongs to a transaction.
     pub is_transactional: bool,
+    /// True with [`HAS_CONTENT_CRC`].
+    pub has_content_crc: bool,
 }
 
 /// Entry flag: the client may change a batch before it repeats it, so only the sequence numbers
@@ -93,19 +95,18 @@ impl ProducerBatchId {
             payload_crc: if may_change { 0 } else { header.payload_crc },
             continues: header.flags & CONTINUES != 0,
             is_transactional: header.is_transactional(),
+            has_content_crc: header.flags & HAS_CONTENT_CRC != 0,
         }
     }
-}
 
-impl ProducerBatchId {
     /// Returns the id of the message, if the entry has one instead of a producer.
-    fn message_id(&self) -> Option<u128> {
+    fn message_id(&self) -> Option<MessageId> {
         let Self { producer_id, producer_epoch, base_sequence, .. } = *self;
         if producer_id < FIRST_MESSAGE_ID {
             return None;
         }
         let id = u128::from(producer_id) << 48 | u128::from(producer_epoch) << 32;
-        Some(id | u128::from(base_sequence))
+        Some(MessageId { hash: id | u128::from(base_sequence), has_crc: self.has_content_crc })
     }
 }
 

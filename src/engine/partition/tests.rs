@@ -91,6 +91,7 @@ fn set_batch_id(header: &mut EntryHeader, batch_id: &ProducerBatchId) {
     header.payload_crc = batch_id.payload_crc;
     header.flags = if batch_id.continues { CONTINUES } else { 0 };
     header.flags |= if batch_id.is_transactional { TRANSACTIONAL } else { 0 };
+    header.flags |= if batch_id.has_content_crc { crate::storage::HAS_CONTENT_CRC } else { 0 };
 }
 
 /// Returns a batch of producer 7 in epoch 0 with a payload that depends on its sequence number.
@@ -104,6 +105,7 @@ fn batch(base_sequence: u32, record_count: u32) -> ProducerBatchId {
         payload_crc,
         continues: false,
         is_transactional: false,
+        has_content_crc: false,
     }
 }
 

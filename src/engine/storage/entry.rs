@@ -39,8 +39,11 @@ const LEAD: u16 = 0b1111 << LEAD_SHIFT;
 const LEAD_SHIFT: u32 = 5;
 /// The lead of class 0. Each further class has four times as much, and the last one has no limit.
 pub const LEAD_MS_MIN: u64 = 1_000;
+/// Flag of a record batch with a message id: its `base_sequence` is a checksum of its keys and
+/// values. From level 4.
+pub const HAS_CONTENT_CRC: u16 = 1 << 9;
 /// All flags of an entry.
-const FLAGS: u16 = 0b1_1111 | LEAD;
+const FLAGS: u16 = 0b1_1111 | LEAD | HAS_CONTENT_CRC;
 
 /// Type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize)]
@@ -158,12 +161,12 @@ impl EntryHeader {
     pub fn level(&self) -> Level {
         const {
             assert!(
-                FLAGS == 0b1_1111_1111 && FORMAT_MAX == 2,
+                FLAGS == 0b11_1111_1111 && FORMAT_MAX == 2,
                 "give new flags and formats a level"
             );
         }
         match self.kind {
-            _ if self.flags & LEAD != 0 => Level::SECOND,
+            _ if self.flags & (LEAD | HAS_CONTENT_CRC) != 0 => Level::SECOND,
             Kind::Records
             | Kind::NoOp
             | Kind::Membership
@@ -504,7 +507,7 @@ mod tests {
             (44, 99, "kind"),
             (45, 3, "format"),
             (45, 0x10, "format"),
-            (47, 0x02, "flags"),
+            (47, 0x04, "flags"),
             (47, 0x80, "flags"),
             (74, 1, "reserved field"),
             (75, 1, "reserved field"),

@@ -103,8 +103,8 @@ pub use self::corruption::MissingEntries;
 pub use self::dir::DataDir;
 pub(crate) use self::earlier_dir::EarlierDir;
 pub use self::entry::{
-    ABORTED, Entry, EntryHeader, HEADER_BYTES, HeaderError, Kind, LEAD_MS_MIN, PAYLOAD_BYTES_MAX,
-    TRANSACTIONAL, frame_bytes,
+    ABORTED, Entry, EntryHeader, HAS_CONTENT_CRC, HEADER_BYTES, HeaderError, Kind, LEAD_MS_MIN,
+    PAYLOAD_BYTES_MAX, TRANSACTIONAL, frame_bytes,
 };
 pub use self::error::{Corruption, Error, Result};
 pub use self::header::{Discontinuity, Origin, SegmentHeader, SegmentHeaderError, Tip};

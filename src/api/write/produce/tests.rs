@@ -29,9 +29,8 @@ fn batch(codec: Codec, records: usize, len: usize) -> Bytes {
 }
 
 fn check(request: ProduceRequest, config: TopicConfig) -> Result<ValidatedRequest, Error> {
-    let Admitted { summary, crc, .. } =
-        validation(&request, target(config))(&mut Scratch::default())?;
-    ValidatedRequest::new(request, target(config), summary, crc, Level::NEWEST)
+    let admitted = validation(&request, target(config))(&mut Scratch::default())?;
+    ValidatedRequest::new(request, target(config), admitted, Level::NEWEST)
 }
 
 fn reason(outcome: Result<ValidatedRequest, Error>) -> ErrorReason {

@@ -179,6 +179,7 @@ impl Cluster {
             payload_crc,
             continues: false,
             is_transactional: false,
+            has_content_crc: false,
         }
     }
 

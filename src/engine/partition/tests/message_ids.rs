@@ -161,3 +161,20 @@ fn further_ids_are_rejected_until_the_first_ones_have_expired() {
     cluster.now_ms += MESSAGE_ID_MS;
     assert!(cluster.send(u32::MAX.into()) && cluster.send(3));
 }
+
+#[test]
+fn a_checksum_tells_a_retry_from_other_content_and_finds_an_id_without_one() {
+    let with_crc =
+        |id, crc| ProducerBatchId { base_sequence: crc, has_content_crc: true, ..message(id) };
+    let mut cluster = Cluster::new();
+    cluster.append(Kind::Records, Some(message(1)));
+    cluster.append(Kind::Records, Some(with_crc(2, 7)));
+    cluster.commit(usize::MAX);
+    let check = |id| cluster.uncommitted.check(cluster.applied.producers(), &id, cluster.now_ms);
+    assert_eq!(check(with_crc(1, 7)), AppendDecision::Duplicate(Ok(0)));
+    assert_eq!(check(with_crc(2, 7)), AppendDecision::Duplicate(Ok(1)));
+    assert_eq!(check(message(2)), AppendDecision::Duplicate(Ok(1)));
+    let reused = Rejection::SequenceReused { base_sequence: 0, base_offset: 1 };
+    assert_eq!(check(with_crc(2, 8)), AppendDecision::Duplicate(Err(reused)));
+    assert_eq!(check(ProducerBatchId { base_sequence: 9, ..message(1) }), AppendDecision::Append);
+}

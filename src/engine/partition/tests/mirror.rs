@@ -117,6 +117,7 @@ fn an_empty_batch_is_copied() {
         payload_crc: 0,
         continues: false,
         is_transactional: false,
+        has_content_crc: false,
     };
     let payload = Bytes::new();
     let empty = TestEntry { kind: Kind::Records, payload, batch_id, elapsed_ms: 0 };

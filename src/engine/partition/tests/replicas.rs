@@ -49,6 +49,7 @@ fn batch_id() -> impl Strategy<Value = ProducerBatchId> {
                 payload_crc,
                 continues: false,
                 is_transactional,
+                has_content_crc: false,
             }
         },
     )
