@@ -10,12 +10,13 @@
 //! | `measurements`, `history` | sizes and lags on all nodes, and the load of the last hour |
 //! | `lines`, `read_ahead` | the workers that wait for records, and the records that come next |
 //! | `key_index`, `time_index` | what reads have learned about keys and times |
-//! | `key_orders`, `obstacle`, `pair`, `scanned`, `writers` | the state of features |
+//! | `additions`, `key_orders`, `obstacle`, `pair`, `scanned`, `writers` | the state of features |
 //!
 //! # Invariants
 //! * Expensive decompression and reads that may wait for the disk run on separate threads, so that
 //!   they do not delay other calls.
 
+pub(crate) mod additions;
 pub mod balancer;
 pub(crate) mod freshness;
 pub(crate) mod history;
@@ -51,6 +52,7 @@ use quipu_protocol::types::{LogId, NodeId};
 use tokio::sync::{Mutex, MutexGuard, RwLock};
 use tokio::time::{Instant, sleep};
 
+use self::additions::Additions;
 use self::balancer::BalancerChecks;
 use self::freshness::{Confirmations, Freshness};
 use self::key_index::KeyIndex;
@@ -128,6 +130,7 @@ struct Inner {
     lines: Lines,
     read_ahead: ReadAhead,
     key_index: KeyIndex,
+    additions: Additions,
     key_orders: KeyOrders,
     time_index: TimeIndex,
     writers: Writers,
@@ -189,6 +192,7 @@ impl Context {
             lines: Lines::default(),
             read_ahead: ReadAhead::new(limits.client_memory_bytes / 32),
             key_index: KeyIndex::new(limits.key_index_bytes),
+            additions: Additions::default(),
             key_orders: KeyOrders::default(),
             time_index: TimeIndex::default(),
             writers: Writers::default(),
@@ -235,6 +239,10 @@ impl Context {
 
     pub(crate) fn read_ahead(&self) -> &ReadAhead {
         &self.0.read_ahead
+    }
+
+    pub(crate) fn additions(&self) -> &Additions {
+        &self.0.additions
     }
 
     pub(crate) fn key_orders(&self) -> &KeyOrders {

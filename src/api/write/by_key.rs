@@ -3,12 +3,14 @@
 //! Each partition gets batches of its own. If some of them fail, the error says so, and
 //! the client does not send the request again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
+use quipu_engine::partition::MESSAGE_ID_MS;
 use quipu_protocol::batch::{self, Limits, Scratch, Splitter, Verified, key, plain_bytes};
 use quipu_protocol::proto::error::Effect;
-use quipu_protocol::proto::v1::{ProduceRequest, ProduceResponse, RecordPosition};
+use quipu_protocol::proto::v1::{ErrorReason, ProduceRequest, ProduceResponse, RecordPosition};
 use uuid::Uuid;
 
 use super::event_times::EventTimes;
@@ -19,6 +21,9 @@ use crate::{Context, Error, Freshness};
 
 /// Maximum number of partitions that are written concurrently.
 const PARTITIONS_AT_ONCE: usize = 32;
+/// Time after an addition of partitions in which a former partition may remember a message id. It
+/// allows for the clocks of other nodes.
+const FORMER_ID_TIME: Duration = Duration::from_millis(2 * MESSAGE_ID_MS as u64);
 
 /// The batches of a partition, each with the number of its records.
 type Batches = Vec<(Bytes, u32)>;
@@ -27,6 +32,8 @@ type Batches = Vec<(Bytes, u32)>;
 struct SplitBatch {
     record_partitions: Vec<u32>,
     batches: Vec<(u32, Batches)>,
+    /// The other partitions to which a message with an id went before recent additions.
+    former_partitions: BTreeSet<u32>,
 }
 
 /// The outcome of the batches of one partition.
@@ -52,9 +59,20 @@ pub(super) async fn produce_by_key(
     // looked for an earlier attempt.
     let checks_limits = request.message_id.is_empty();
     let (request, split_batch) = split_request(context, request, checks_limits).await?;
-    let SplitBatch { record_partitions, batches } = split_batch;
+    let SplitBatch { record_partitions, batches, former_partitions } = split_batch;
     if !request.message_id.is_empty() {
         produce::check_message_id(&request, record_partitions.len() as u32)?;
+    }
+    // DURABILITY: a retry would otherwise be stored again, in the key's new partition.
+    for partition in former_partitions {
+        let lookup =
+            ProduceRequest { partition: Some(partition), is_lookup: true, ..request.clone() };
+        let found = store(context, lookup, batches[0].1.clone(), call).await;
+        let is_absent =
+            |error: &Error| error.is_not_stored() && error.reason() != Some(ErrorReason::IdReused);
+        if !found.error.as_ref().is_some_and(is_absent) {
+            return respond(vec![partition], vec![(partition, found)]);
+        }
     }
     let writes = batches.into_iter().map(|(partition, batches)| {
         let request = ProduceRequest { partition: Some(partition), ..request.clone() };
@@ -88,6 +106,12 @@ async fn split_request(
     };
     let needs_keys = checks_limits && found.topic().is_compacted();
     let times = if checks_limits { EventTimes::of(context, found.topic().id) } else { None };
+    let mut former_counts = Vec::new();
+    if !checks_limits {
+        let state = context.node().state();
+        former_counts = context.additions().recent_counts(&state, found.topic(), FORMER_ID_TIME);
+    }
+    let message_id = request.message_id.clone();
     let split = move |scratch: &mut Scratch| {
         let verified = batch::verify(&batch, crc, &limits, scratch)?;
         // After the split, a bad record would fail only one part, and the others would be stored.
@@ -97,7 +121,15 @@ async fn split_request(
         if let Some(times) = times {
             times.check(&verified)?;
         }
-        Ok(split(&batch, &verified, count, keyless, &limits))
+        let mut split = split(&batch, &verified, count, keyless, &limits);
+        for former_count in former_counts {
+            let key = verified.records().next().and_then(|record| record.key);
+            let former = key::partition_of(key.unwrap_or(message_id.as_bytes()), former_count);
+            if former != split.record_partitions[0] {
+                split.former_partitions.insert(former);
+            }
+        }
+        Ok(split)
     };
     let split_batch = context.compute(bytes, split).await?;
     let topic_id = found.id().to_string();
@@ -142,7 +174,8 @@ fn split(
     if record_partitions.iter().all(|partition| *partition == record_partitions[0]) {
         // The batch can be stored unchanged, even if it is compressed.
         let whole = vec![(batch.clone(), record_partitions.len() as u32)];
-        return SplitBatch { batches: vec![(record_partitions[0], whole)], record_partitions };
+        let batches = vec![(record_partitions[0], whole)];
+        return SplitBatch { batches, record_partitions, former_partitions: BTreeSet::new() };
     }
     let mut splitters = BTreeMap::new();
     for (partition, record) in record_partitions.iter().zip(verified.records()) {
@@ -156,7 +189,7 @@ fn split(
         batches.map(|batch| (batch.payload, batch.record_count)).collect()
     };
     let batches = splitters.into_iter().map(|(partition, splitter)| (partition, finish(splitter)));
-    SplitBatch { batches: batches.collect(), record_partitions }
+    SplitBatch { batches: batches.collect(), record_partitions, former_partitions: BTreeSet::new() }
 }
 
 /// Stores the batches of one partition in order, until one fails.
