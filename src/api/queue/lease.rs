@@ -15,8 +15,8 @@ use std::time::Duration;
 use prost::Message as _;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{
-    Command, Content, DeliveryId, LeaseRecords, Leased, LeasedRecord, NOT_JSON, Return,
-    SETTLED_MAX, Settlement, Upcoming,
+    Command, Content, DeliveryId, LeaseRecords, Leased, LeasedRecord, Return, SETTLED_MAX,
+    Settlement, UNDECIDED, Upcoming,
 };
 use quipu_protocol::filter::Match;
 use quipu_protocol::proto::internal::{ListOpenRequest, OpenRecordKind};
@@ -121,7 +121,7 @@ async fn lease(
         let unreadable = lease.find_unreadable(context, &contents.records).await?;
         let withhold = |delivery: &api::Delivery| {
             if unreadable.contains(&delivery.offset) {
-                return Some(Verdict::Reject(NOT_JSON));
+                return Some(Verdict::Reject(UNDECIDED));
             }
             lease.withhold(
                 delivery,

@@ -124,8 +124,8 @@ impl Unreadable {
         self.0 += 1;
         if self.0 == 1 {
             tell(format!(
-                "warning: --filter skips values that are not JSON, such as that at offset {} of \
-                 partition {}",
+                "warning: --filter skips values that are not JSON or take too many steps, such as \
+                 that at offset {} of partition {}",
                 record.offset, record.partition
             ));
         }
@@ -135,7 +135,7 @@ impl Unreadable {
 impl Drop for Unreadable {
     fn drop(&mut self) {
         if self.0 > 1 {
-            tell(format!("warning: --filter has skipped {} values that are not JSON", self.0));
+            tell(format!("warning: --filter has skipped {} unreadable values", self.0));
         }
     }
 }

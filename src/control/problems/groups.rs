@@ -57,7 +57,8 @@ pub(super) fn of_missed(group: &Group, missed: &MissedRecords) -> Finding {
 /// Returns the finding of a group that has left out records which its filter cannot read.
 pub(super) fn of_unreadable(group: &Group, skipped: &MissedRecords) -> Finding {
     let what = format!(
-        "has skipped {}, because its filter tests a field of values that are not JSON; last at {}",
+        "has skipped {}, because their values are not JSON or take its filter too many steps; last \
+         at {}",
         count(skipped.records, "record"),
         time(skipped.time_ms)
     );

@@ -101,7 +101,7 @@ pub use self::queue::command::{
     Upcoming, UpcomingRecord,
 };
 pub use self::queue::{
-    EXPIRED, FAILURES_MAX, KEPT_BYTES_MAX, NOT_JSON, OPEN_RECORDS_MAX, QueueCounts, TOO_LONG,
+    EXPIRED, FAILURES_MAX, KEPT_BYTES_MAX, OPEN_RECORDS_MAX, QueueCounts, TOO_LONG, UNDECIDED,
 };
 pub use self::replica::{Acks, Replica, Request, Response};
 pub use self::skip::DueSkips;

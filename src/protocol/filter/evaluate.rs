@@ -3,7 +3,8 @@
 //! A condition is true, false or unknown, as in SQL. A field has any number of values,
 //! because headers can repeat and JSON has arrays. A test is true if one value passes it, and
 //! unknown if the field has no value. A test of a field in a value that is not JSON could have any
-//! result, so a record is unreadable unless the other tests decide.
+//! result, and so could one that runs out of steps. Such a record is unreadable unless the other
+//! tests decide.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -20,7 +21,7 @@ const STEPS_PER_BYTE: usize = 100;
 /// Number of bytes that one step parses or compares.
 const BYTES_PER_STEP: usize = 8;
 
-/// Evaluates a condition for a record of `bytes` bytes. One that needs too many steps matches.
+/// Evaluates a condition for a record of `bytes` bytes.
 pub(super) fn matches<'a>(
     condition: &Condition,
     key: Option<&'a [u8]>,
@@ -31,7 +32,7 @@ pub(super) fn matches<'a>(
     let steps = Steps(Cell::new(STEPS_PER_RECORD + STEPS_PER_BYTE * bytes));
     let record = Evaluation { key, value, headers, steps };
     let Bounds { lowest, highest } = record.evaluate(condition);
-    if lowest == Truth::True || record.steps.0.get() == 0 {
+    if lowest == Truth::True {
         Match::Yes
     } else if highest == Truth::True {
         Match::Unreadable
@@ -66,6 +67,8 @@ impl Truth {
 }
 
 impl Bounds {
+    const UNDECIDED: Self = Self { lowest: Truth::False, highest: Truth::True };
+
     fn exactly(truth: Truth) -> Self {
         Self { lowest: truth, highest: truth }
     }
@@ -75,7 +78,7 @@ impl Bounds {
             Ok(Some(true)) => Self::exactly(Truth::True),
             Ok(Some(false)) => Self::exactly(Truth::False),
             Ok(None) => Self::exactly(Truth::Unknown),
-            Err(NotJson) => Self { lowest: Truth::False, highest: Truth::True },
+            Err(NotJson) => Self::UNDECIDED,
         }
     }
 }
@@ -89,9 +92,9 @@ struct Evaluation<'a, H> {
 
 impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
     fn evaluate(&self, condition: &Condition) -> Bounds {
-        Bounds::of(match condition {
-            Condition::Constant(constant) => Ok(Some(*constant)),
-            Condition::HasKey(key) => Ok(Some(self.key == Some(key))),
+        let found = match condition {
+            Condition::Constant(constant) => return Bounds::of(Ok(Some(*constant))),
+            Condition::HasKey(key) => return Bounds::of(Ok(Some(self.key == Some(key)))),
             Condition::Not(inner) => {
                 let Bounds { lowest, highest } = self.evaluate(inner);
                 return Bounds { lowest: highest.negated(), highest: lowest.negated() };
@@ -120,7 +123,8 @@ impl<'a, H: Iterator<Item = (&'a str, &'a [u8])> + Clone> Evaluation<'a, H> {
             Condition::Test { field, test, is_negated } => {
                 self.any(field, &|value| self.steps.passes(test, value) != *is_negated)
             }
-        })
+        };
+        if self.steps.0.get() == 0 { Bounds::UNDECIDED } else { Bounds::of(found) }
     }
 
     /// Combines conditions until one of them has the `decisive` result.

@@ -41,8 +41,9 @@ pub enum Match {
     Yes,
     /// The filter does not select the record.
     No,
-    /// The result depends on a field of the value, but the value is not JSON. The record must
-    /// neither be delivered, which could reveal it, nor be left out in silence.
+    /// The result depends on a field of a value that is not JSON, or needs more than 100 steps for
+    /// each byte of the record. The record must neither be delivered, which could reveal it, nor be
+    /// left out in silence.
     Unreadable,
 }
 
@@ -63,9 +64,6 @@ impl Filter {
     }
 
     /// Decides whether the filter selects a record.
-    ///
-    /// A record that needs more than 100 steps for each of its bytes counts as a match, because a
-    /// subscriber can ignore a surplus record but cannot notice a missing record.
     pub fn matches(&self, record: &RecordView<'_>) -> Match {
         let RecordView { key, value, .. } = *record;
         evaluate::matches(

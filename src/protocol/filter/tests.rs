@@ -131,10 +131,15 @@ fn json_of_dotnet_javascript_and_python_is_readable() {
 }
 
 #[test]
-fn a_record_that_needs_too_many_steps_is_a_match() {
-    let filter = |length| format!("value LIKE '%{}_b'", "a".repeat(length));
-    assert!(!matches(&filter(50), &"a".repeat(10_000)));
-    assert!(matches(&filter(500), &"a".repeat(10_000)));
+fn a_record_that_needs_too_many_steps_is_unreadable() {
+    let like = |length| format!("value LIKE '%{}_b'", "a".repeat(length));
+    let result = |filter: String| evaluate(&filter, &"a".repeat(10_000));
+    assert_eq!(result(like(50)), Match::No);
+    assert_eq!(result(like(500)), Match::Unreadable);
+    assert_eq!(result(format!("NOT {}", like(500))), Match::Unreadable);
+    assert_eq!(result(format!("{} AND region = 'us'", like(500))), Match::Unreadable);
+    assert_eq!(result(format!("region = 'us' AND {}", like(500))), Match::No);
+    assert_eq!(result(format!("region = 'eu' OR {}", like(500))), Match::Yes);
 }
 
 proptest::proptest! {

@@ -332,7 +332,9 @@ export class Reading {
     if (this.#held.length > 0) {
       notes.push(`An open transaction holds back records of ${named(this.#held)}.`)
     }
-    if (page.hasUnreadable) notes.push('The filter has skipped values that are not JSON.')
+    if (page.hasUnreadable) {
+      notes.push('The filter has skipped values that are not JSON or take too many steps.')
+    }
     if (this.deleted > 0) {
       notes.push(`The topic no longer has ${some(this.deleted, 'record')} that this page showed.`)
     }

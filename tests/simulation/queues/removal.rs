@@ -90,7 +90,7 @@ async fn a_value_that_the_filter_cannot_read_is_a_dead_letter_even_after_a_redri
         store(&client, TOPIC, order, None).await;
     }
     assert_eq!(work(&client, QUEUE).await, [2]);
-    let expected = [(1, quipu::partition::NOT_JSON.to_owned())];
+    let expected = [(1, quipu::partition::UNDECIDED.to_owned())];
     assert_eq!(dead_letters(&client, QUEUE).await, expected);
     cluster.node(leader(&client, TOPIC, 0).await).kill();
     sleep(Duration::from_secs(5)).await;

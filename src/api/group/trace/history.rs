@@ -5,7 +5,7 @@
 
 use prost::Message;
 use quipu_engine::partition::{
-    Command, NOT_JSON, OffsetCommit, Return, SettleRecords, Settlement, Upcoming, command_in,
+    Command, OffsetCommit, Return, SettleRecords, Settlement, UNDECIDED, Upcoming, command_in,
 };
 use quipu_engine::storage::{self, Access, EntryHeader, Kind, LogReader};
 use quipu_protocol::proto::v1::{TraceEvent, TraceKind};
@@ -187,7 +187,7 @@ fn of_upcoming(group: Id, upcoming: &Upcoming, offset: u64) -> Option<(Id, Trace
     }
     if upcoming.unreadable.contains(&offset) {
         let (group, event) = event(group, TraceKind::Rejected);
-        return Some((group, TraceEvent { error: NOT_JSON.to_owned(), ..event }));
+        return Some((group, TraceEvent { error: UNDECIDED.to_owned(), ..event }));
     }
     let kind = if upcoming.expired.contains(&offset) {
         TraceKind::Expired

@@ -86,7 +86,7 @@ const LATE_CHANGES_MAX: usize = 1_000;
 pub const EXPIRED: &str = "expired";
 pub const TOO_LONG: &str = "maxlen";
 /// Error of a record for which the filter of its queue has no result.
-pub const NOT_JSON: &str = "the filter cannot read the value, which is not JSON";
+pub const UNDECIDED: &str = "the value is not JSON, or takes the filter too many steps";
 /// Delay after the first failure of a record. It doubles with each further one.
 const RETRY_MS_MIN: u64 = 1_000;
 const RETRY_MS_MAX: u64 = 10 * 60 * 1_000;
@@ -642,7 +642,7 @@ impl Queue {
             // DURABILITY: the cursor must not pass a dead letter that has no space.
             return cursor;
         }
-        for (offsets, error) in [(expired, EXPIRED), (&upcoming.unreadable, NOT_JSON)] {
+        for (offsets, error) in [(expired, EXPIRED), (&upcoming.unreadable, UNDECIDED)] {
             for &offset in offsets.iter().filter(|offset| (cursor..end).contains(offset)) {
                 self.put(offset, OpenRecord::default().into_dead_letter(error, log_time_ms));
             }
