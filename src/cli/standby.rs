@@ -247,8 +247,11 @@ async fn switch_over(client: &Client, output: &mut Output) -> anyhow::Result<()>
     waiting.finish_and_clear();
     let hint = "`quipu standby status` in either cluster shows which one is the primary";
     let switched = switched.map_err(|error| with_hint(error.into(), hint.to_owned()))?;
-    let text =
-        format!("{own} is the primary after {}. Nothing was lost.", duration(switched.pause_ms));
+    let text = format!(
+        "{own} is the primary after {}. It has all records, except those of exclusive and \
+         auto-delete queues.",
+        duration(switched.pause_ms)
+    );
     output.result(&ApiMessage::of(&switched), &text)
 }
 
