@@ -3,7 +3,7 @@
 
 use quipu_engine::cluster::State;
 use quipu_engine::group::Group;
-use quipu_engine::group::subscription::{self, is_first_reader, reads};
+use quipu_engine::group::subscription::{self, fellow_readers, reads};
 use quipu_protocol::proto::v1::{self as api, Loss, LossKind};
 
 use super::topics::of_topic;
@@ -44,7 +44,9 @@ impl Planner<'_> {
         let mut losses = Vec::new();
         for topic in Vec::from_iter(subscription::topics(state, group)) {
             let is_read = state.groups().get(group.id).is_some_and(|it| reads(it, topic));
-            if is_read || !is_first_reader(state, group, topic) {
+            // A Kafka group without an offset needs no look: it will begin at the first record.
+            let is_only = fellow_readers(state, group, topic).is_some_and(|it| it.is_empty());
+            if is_read || !is_only {
                 continue;
             }
             let all = 0..topic.partitions.len() as u32;

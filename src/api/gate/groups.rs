@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quipu_engine::cluster::State;
-use quipu_engine::cluster::command::{CommandKind, topic_of};
+use quipu_engine::cluster::command::{CommandKind, Topic, topic_of};
+use quipu_engine::group::subscription::fellow_readers;
 use quipu_engine::group::{
     self, AlterGroup, CreateGroup, Group, GroupKind, JoinGroup, LeaveGroups, LeavingMember,
     QueueSettings, ReleaseAssignments, SetClassicMembers, Start, StartOffset, StoredGroup,
 };
-use quipu_engine::partition::{Command, HoldOffset, OffsetCommit};
+use quipu_engine::partition::{Command, HoldOffset, NO_START, OffsetCommit};
 use quipu_protocol::proto::error::Effect;
 use quipu_protocol::proto::internal::{CommandApplied, GroupOffset, TransactionRef};
 use quipu_protocol::proto::v1 as api;
@@ -61,6 +62,37 @@ impl<A: OnGroup> Authorized<A> {
         call: RequestContext,
     ) -> Vec<Result<GroupOffset, Error>> {
         lag::inspect(self.context(), group, logs, call).await
+    }
+
+    /// Returns the partitions of a topic that keep their records for a first reader, so that the
+    /// group must not pass them.
+    ///
+    /// DURABILITY: a Kafka group that has joined but has no offset does not count as a reader.
+    /// Otherwise, two new groups would both begin at the end, and each leave the records to the
+    /// other.
+    pub async fn unclaimed_partitions(
+        &self,
+        state: &State,
+        group: &Group,
+        topic: &Topic,
+        call: RequestContext,
+    ) -> Result<BTreeSet<u32>, Error> {
+        let Some(others) = fellow_readers(state, group, topic) else { return Ok(BTreeSet::new()) };
+        let mut unclaimed: BTreeSet<u32> = (0..topic.partitions.len() as u32).collect();
+        for other in others {
+            if other.mode().is_queue() || other.start.offset.is_some() {
+                return Ok(BTreeSet::new());
+            }
+            unclaimed.retain(|partition| other.start_offset(topic.id, *partition).is_none());
+            let asked = Vec::from_iter(unclaimed.iter().copied());
+            let logs = asked.iter().map(|partition| (topic.log_id(*partition), NO_START)).collect();
+            for (partition, found) in asked.iter().zip(self.offsets(other.id, logs, call).await) {
+                if found?.offset != NO_START {
+                    unclaimed.remove(partition);
+                }
+            }
+        }
+        Ok(unclaimed)
     }
 
     /// Makes logs reject the commits of former members, so that their offsets become stable.

@@ -355,15 +355,21 @@ pub fn reads(group: &Group, topic: &Topic) -> bool {
     selects(group, topic) && (!topic.config.is_temporary || group.is_temporary())
 }
 
-/// Returns true if a topic keeps its records only because no group other than `group` reads it.
-/// Whatever that group passes is then deleted, even if nobody has read it.
-pub fn is_first_reader(state: &State, group: &Group, topic: &Topic) -> bool {
-    let is_other =
-        |other: &Group| other.id != group.id && other.mode() != Mode::Link && reads(other, topic);
-    topic.retention().is_until_consumed
-        && !topic.config.needs_subscribers
-        && topic.accepts_records()
-        && !state.groups().iter().any(|other| is_other(other))
+/// Returns the other groups that read a topic, if the topic keeps its records for a first reader.
+/// While none of them has an offset, whatever `group` passes is deleted, even if nobody has read it.
+pub fn fellow_readers<'a>(
+    state: &'a State,
+    group: &Group,
+    topic: &Topic,
+) -> Option<Vec<&'a Group>> {
+    if !topic.retention().is_until_consumed
+        || topic.config.needs_subscribers
+        || !topic.accepts_records()
+    {
+        return None;
+    }
+    let others = state.groups().iter().map(|other| &**other).filter(|other| other.id != group.id);
+    Some(others.filter(|other| other.mode() != Mode::Link && reads(other, topic)).collect())
 }
 
 /// Like [`reads`], but also for the topics of exclusive queues, as the commands of all versions

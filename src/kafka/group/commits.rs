@@ -1,7 +1,7 @@
 //! OffsetCommit, OffsetFetch and OffsetDelete. The offsets are in the logs of the partitions, like
 //! those of gRPC clients.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use quipu_api::convert::OffsetSpec;
 use quipu_api::gate::{Authorized, Gate, to};
@@ -10,7 +10,7 @@ use quipu_api::peer::RequestContext;
 use quipu_api::{Error, PartitionRef};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Id, topic_of};
-use quipu_engine::group::subscription::{is_first_reader, reads_name};
+use quipu_engine::group::subscription::reads_name;
 use quipu_engine::group::{Group, Mode};
 use quipu_engine::partition::{METADATA_BYTES_MAX, NO_START, OffsetCommit};
 use quipu_protocol::proto::access::Permission;
@@ -567,13 +567,12 @@ async fn fill_in(
     let mut known = Vec::new();
     for OffsetFetchResponseTopics { name, partitions } in topics {
         let Some(topic) = state.topic_named(name) else { continue };
-        let is_first = reads_name(group, name) && is_first_reader(state, group, topic);
         for response in partitions {
             let partition = partition_of(response.partition_index);
             if (partition as usize) < topic.partitions.len() {
                 let start = group.start_offset(topic.id, partition).unwrap_or(NO_START);
                 logs.push((topic.log_id(partition), start));
-                known.push((response, is_first));
+                known.push((response, topic));
             }
         }
     }
@@ -587,7 +586,19 @@ async fn fill_in(
         let topic = topic_of(log).and_then(|(id, _)| state.topic(id));
         topic.is_some_and(|topic| !state.former_progress(topic).is_empty())
     };
-    for (((response, is_first), found), log) in known.into_iter().zip(found).zip(partitions) {
+    let mut unclaimed = HashMap::new();
+    for (((response, topic), mut found), log) in known.into_iter().zip(found).zip(partitions) {
+        if found.as_ref().is_ok_and(|found| found.offset == NO_START)
+            && reads_name(group, &topic.name)
+            && !unclaimed.contains_key(&topic.id)
+        {
+            match allowed.unclaimed_partitions(state, group, topic, call_to_leaders()).await {
+                Ok(partitions) => unclaimed.extend([(topic.id, partitions)]),
+                Err(error) => found = Err(error),
+            }
+        }
+        let partition = partition_of(response.partition_index);
+        let is_first = unclaimed.get(&topic.id).is_some_and(|it| it.contains(&partition));
         match found {
             Ok(found) if must_be_stable && found.held_by.is_some() => {
                 // The client asks again.

@@ -11,7 +11,6 @@ use quipu_api::convert::check_group_name;
 use quipu_api::gate::{Authorized, to};
 use quipu_engine::cluster::Rejection;
 use quipu_engine::group::Group;
-use quipu_engine::group::subscription::is_first_reader;
 use quipu_engine::partition::FAILURES_MAX;
 use quipu_protocol::proto::v1::offset_spec::Spec;
 use quipu_protocol::proto::v1::{self as api, LogBoundary};
@@ -88,11 +87,15 @@ pub(super) async fn add_topic(client: &Client, queue: &Group, topic: &str) -> Re
     }
     let start =
         queue.settings().kafka_settings.get(OFFSET_RESET).and_then(|value| parse_start(value));
-    let state = client.caller.try_authorize::<to::UseGroup>(&queue.name).map(|it| it.state());
     // DURABILITY: the topic would delete the records that it has kept for its first reader.
-    let is_first = state.is_some_and(|state| {
-        state.topic_named(topic).is_some_and(|topic| is_first_reader(&state, queue, topic))
-    });
+    let mut is_first = false;
+    if let Some(allowed) = client.caller.try_authorize::<to::UseGroup>(&queue.name)
+        && let state = allowed.state()
+        && let Some(topic) = state.topic_named(topic)
+    {
+        let found = allowed.unclaimed_partitions(&state, queue, topic, call_to_leaders(0)).await;
+        is_first = !found.map_err(|error| client.group_refusal(&error))?.is_empty();
+    }
     let default = if is_first { LogBoundary::Earliest } else { LogBoundary::Latest };
     let spec = Some(start.unwrap_or(Spec::Boundary(default.into())));
     let request = api::SubscribeRequest {

@@ -36,6 +36,7 @@ const PARTITIONS: u32 = 4;
 /// A member that has the partitions that the server gives it.
 pub struct Member {
     pub client: Client,
+    group: &'static str,
     id: &'static str,
     instance: Option<String>,
     epoch: i32,
@@ -52,6 +53,7 @@ impl Member {
     pub async fn new(nodes: &[SocketAddr]) -> Self {
         Self {
             client: ClassicMember::connect(nodes).await,
+            group: GROUP,
             id: "kafka",
             instance: None,
             epoch: 0,
@@ -82,7 +84,7 @@ impl Member {
         let is_sent = self.epoch == 0 || self.sent.as_ref() != Some(&owned);
         let names = if self.pattern.is_some() { vec![] } else { vec![TOPIC.to_owned()] };
         let request = ConsumerGroupHeartbeatRequest {
-            group_id: GROUP.to_owned(),
+            group_id: self.group.to_owned(),
             member_id: self.id.to_owned(),
             instance_id: self.instance.clone(),
             member_epoch: self.epoch,
@@ -133,7 +135,7 @@ impl Member {
         };
         let partitions = vec![partition];
         let request = OffsetCommitRequest {
-            group_id: GROUP.to_owned(),
+            group_id: self.group.to_owned(),
             generation_id_or_member_epoch: self.epoch,
             member_id: self.id.to_owned(),
             topics: vec![OffsetCommitRequestTopic { name: TOPIC.to_owned(), partitions }],
@@ -220,6 +222,21 @@ async fn the_first_group_gets_the_records_that_a_topic_has_kept_for_it() {
     let addresses = cluster.addresses();
     Member::new(&addresses).await.wait_for_partitions(1).await;
     assert_eq!(ClassicMember::new(&addresses).await.committed().await, 2);
+}
+
+#[apply(simulated)]
+async fn another_group_takes_over_the_kept_records_only_with_an_offset() {
+    let (cluster, grpc) = start_with_records().await;
+    let consumed = [("retention".to_owned(), "consumed".to_owned())];
+    grpc.alter_topic(TOPIC, consumed.into(), vec![]).await.unwrap();
+    let addresses = cluster.addresses();
+    let mut other = Member { group: "audit", ..Member::new(&addresses).await };
+    other.wait_for_partitions(1).await;
+    Member::new(&addresses).await.wait_for_partitions(1).await;
+    let mut reader = ClassicMember::new(&addresses).await;
+    assert_eq!(reader.committed().await, 0);
+    assert_eq!(other.commit(0).await, 0);
+    assert_eq!(reader.committed().await, -1);
 }
 
 /// A client commits its position before it gives a partition back. That must not undo the reset.
