@@ -41,6 +41,17 @@ pub(super) async fn declare(
     let stored = client.stored(&name);
     let state = caller.authorize::<to::Describe>(&stored).await?.newest_state().await?;
     let present = state.exchanges().get(&stored);
+    // Otherwise, two applications would share an exchange without knowing it.
+    if let Some(host) = present.as_ref().map(|present| &present.virtual_host)
+        && !host.is_empty()
+        && *host != client.agreement.virtual_host
+    {
+        return Err(Code::PreconditionFailed.because(format!(
+            "an exchange of vhost '{host}' has the name '{stored}' in the cluster, so {} cannot \
+             exist; use another name",
+            client.describe("exchange", &name)
+        )));
+    }
     if declare.passive {
         return if present.is_some() {
             Ok(ExchangeDeclareOk {})

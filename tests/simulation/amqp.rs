@@ -629,6 +629,17 @@ async fn a_message_for_the_prefixed_name_of_a_queue_is_not_dropped() {
 }
 
 #[apply(simulated)]
+async fn the_default_virtual_host_cannot_declare_the_exchange_of_another_one() {
+    let cluster = Cluster::start(1).await;
+    let address = cluster.nodes[0].address();
+    let mut shop = Client::connect_to_virtual_host(address, "shop").await.unwrap();
+    shop.call(exchange("events", "fanout")).await.unwrap();
+    let refusal = connect(&cluster, 1).await.call(exchange("shop.events", "fanout")).await;
+    assert!(format!("{refusal:?}").contains("an exchange of vhost 'shop'"), "{refusal:?}");
+    shop.call(exchange("events", "fanout")).await.unwrap();
+}
+
+#[apply(simulated)]
 async fn a_dead_letter_stays_in_its_virtual_host() {
     let cluster = Cluster::start(1).await;
     let mut other = connect(&cluster, 1).await;
