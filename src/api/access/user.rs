@@ -165,7 +165,7 @@ fn action_of(value: i32) -> Result<RouteAction, Error> {
 
 /// Changes a user for an admin tool of Kafka. Kafka has no requests that create or delete users. So
 /// this function creates a missing user, and deletes a user without grants, logins and quota. Such
-/// a tool cannot be asked about routes, so they stay.
+/// a tool cannot be asked about routes, so a change that they would outlive fails.
 pub(crate) async fn edit(
     context: &Context,
     name: &str,
@@ -188,7 +188,7 @@ pub(crate) async fn edit(
         check_counts(&user)?;
         if user == empty { Ok(None) } else { Ok(Some(user)) }
     };
-    change(context, name, RouteAction::Keep, call, edited).await.map(drop)
+    change(context, name, RouteAction::Unspecified, call, edited).await.map(drop)
 }
 
 /// Changes a user, and returns it with the routes to which `action` has applied. Begins again if
@@ -245,8 +245,9 @@ pub(crate) fn some_routes(routes: &[String]) -> String {
 pub(crate) fn undecided_routes(user: &str, routes: &[String]) -> Error {
     let list = some_routes(routes);
     Error::Precondition(format!(
-        "nothing was changed; add --keep-routes, or --unbind to remove these routes, which would \
-         keep delivering records without the permissions of {user}: {list}"
+        "nothing was changed; give `quipu user` the option --keep-routes, or --unbind to remove \
+         these routes, which would keep delivering records without the permissions of {user}: \
+         {list}"
     ))
 }
 

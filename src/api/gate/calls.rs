@@ -236,11 +236,7 @@ impl Authorized<to::ChangeUsers> {
     ) -> Result<(), Error> {
         // One request can change many users, among them the client itself.
         self.caller.authorize_user_changes().await?;
-        let mut logged = logged.clone();
-        if !logged.revoke.is_empty() {
-            logged.set_routes(api::RouteAction::Keep);
-        }
-        let change = self.caller.begin_change(&logged);
+        let change = self.caller.begin_change(logged);
         Change::end(change, user::edit(self.context(), &logged.name, call, edit).await)
     }
 }

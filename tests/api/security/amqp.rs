@@ -412,7 +412,7 @@ async fn a_service_cannot_take_the_name_that_stands_for_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deleting_the_last_acls_of_a_user_keeps_its_bindings() {
+async fn kafka_cannot_delete_acls_that_a_binding_would_outlive() {
     let mut site = Site::start().await;
     site.user(&[(Read, "x"), (Write, "q")]).await.call(bind("x", "", "q")).await.unwrap();
     let mut alter = AlterUserRequest { name: "user-1".to_owned(), ..Default::default() };
@@ -427,8 +427,11 @@ async fn deleting_the_last_acls_of_a_user_keeps_its_bindings() {
     let filter = DescribeAclsRequest { pattern_type: 1, principal, ..Default::default() };
     let request = DeleteAclsRequest { filters: vec![filter] };
     let done: DeleteAclsResponse = tool.call(Api::DeleteAcls, 2, &request).await.unwrap();
-    let mut admin = site.log_in(&admin_token(&site.tls)).await.unwrap();
-    assert_eq!(admin.publish("x", "", "").await, Ok(Confirm::Stored), "{done:?}");
+    let result = &done.filter_results[0];
+    assert!(result.error_code != 0 && result.matching_acls.is_empty(), "{done:?}");
+    assert!(result.error_message.as_ref().unwrap().contains("--unbind"), "{done:?}");
+    let alter = AlterUserRequest { name: "user-1".to_owned(), ..Default::default() };
+    assert_eq!(site.admin.call(alter).await.unwrap().user.unwrap().grants, user.grants);
 }
 
 #[tokio::test(flavor = "multi_thread")]
