@@ -239,6 +239,13 @@ impl Outcome<'_> {
                     group.name
                 ));
             }
+            for topic in self.topics_without_offsets(group) {
+                losses.push(format!(
+                    "group {}: its offsets in {topic} come back only with that topic, so it would \
+                     repeat the records that it has processed there",
+                    group.name
+                ));
+            }
         }
         for queue in moment.metadata.defined_groups().iter() {
             if self.lacks_priorities(queue) {
@@ -252,12 +259,26 @@ impl Outcome<'_> {
         losses
     }
 
+    /// Returns the present topics that a deleted group reads again after a restore of its other
+    /// topics. The offsets of a group are in its topics, and were deleted with it.
+    fn topics_without_offsets<'a>(&'a self, group: &'a Group) -> Vec<&'a str> {
+        if self.restore.is_whole || self.state.groups().get(group.id).is_some() {
+            return Vec::new();
+        }
+        let mut names = Vec::new();
+        for topic in subscription::topics(&self.moment.metadata, group) {
+            if !self.restores(&topic.name) && self.state.topic(topic.id).is_some() {
+                names.push(&*topic.name);
+            }
+        }
+        names
+    }
+
     /// Returns the notes. `newest` is the newest metadata in the bucket, which has the users.
     pub(super) fn notes(&self, newest: &State, has_tls: bool) -> Vec<String> {
         let mut notes = Notes::default();
         self.note_topics(&mut notes);
         self.note_groups(&mut notes);
-        self.note_other_topics(&mut notes);
         self.note_exchanges(&mut notes);
         for group in self.link_groups(newest) {
             let text = "these groups keep records for the links of other clusters; create those \
@@ -417,24 +438,6 @@ impl Outcome<'_> {
                     &format!("these queues drop records that are older than {}", duration(ttl_ms)),
                     &former.name,
                 );
-            }
-        }
-    }
-
-    /// Adds a note for each deleted group that comes back with only some of its topics. The offsets
-    /// of a group are in its topics, so the other offsets do not come back.
-    fn note_other_topics(&self, notes: &mut Notes) {
-        if self.restore.is_whole {
-            return;
-        }
-        for former in self.groups().filter(|group| self.state.groups().get(group.id).is_none()) {
-            for topic in subscription::topics(&self.moment.metadata, former) {
-                if !self.restores(&topic.name) {
-                    notes.add(
-                        "these groups can miss or repeat records of topics that are not restored",
-                        &format!("{} in {}", former.name, topic.name),
-                    );
-                }
             }
         }
     }

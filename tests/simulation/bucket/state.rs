@@ -555,9 +555,9 @@ async fn a_restored_queue_keeps_its_start_in_a_topic_that_is_not_restored() {
     client.delete_group("jobs", true).await.unwrap();
     client.delete_topic(TOPIC).await.unwrap();
 
-    let notes = restore(client, of_topic(time_ms)).await.notes;
+    expect_refusal(client.call(of_topic(time_ms)).await, "group jobs: its offsets in other");
+    restore(client, RestoreRequest { allow_partial: true, ..of_topic(time_ms) }).await;
     assert_eq!(lease(client, 10).await.0, [3]);
-    assert!(notes.iter().any(|note| note.ends_with("jobs in other")), "{notes:?}");
 }
 
 #[apply(simulated)]
