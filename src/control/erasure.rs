@@ -6,6 +6,7 @@
 //!   restart loses nothing, and every way of deleting is covered.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use quipu_api::Context;
@@ -40,6 +41,8 @@ pub(crate) struct Erasure {
 enum Leftover {
     /// A segment of which all records are deleted, by its first index.
     Segment(LogId, u64),
+    /// A segment with deleted records and others, by its base offset.
+    Mixed(LogId, u64),
     /// An entry of the directory `quarantine`. No deletion applies to its records.
     Quarantined(String),
     /// The objects of a bucket that is not cleaned, because its uploads are off.
@@ -108,7 +111,8 @@ impl Erasure {
 
     fn has_leftover(&self, log: LogId) -> bool {
         let segments = Leftover::Segment(log, 0)..=Leftover::Segment(log, u64::MAX);
-        self.leftovers.range(segments).next().is_some()
+        let mixed = Leftover::Mixed(log, 0)..=Leftover::Mixed(log, u64::MAX);
+        self.leftovers.range(segments).chain(self.leftovers.range(mixed)).next().is_some()
     }
 
     /// Replaces the known leftovers by those of the quarantine, the bucket and some replicas.
@@ -127,6 +131,9 @@ impl Erasure {
                     && let Some(index) = handle.reader().oldest_segment_before(deleted_end)?
                 {
                     found.insert(Leftover::Segment(handle.log(), index));
+                }
+                if let Some(offsets) = mixed_segment(&handle) {
+                    found.insert(Leftover::Mixed(handle.log(), offsets.start));
                 }
             }
             Ok(found)
@@ -150,6 +157,16 @@ impl Erasure {
             match leftover {
                 Leftover::Segment(log, _) => {
                     failures.add(self.context.partition_name(*log), self.obstacle(*log));
+                }
+                Leftover::Mixed(log, _) => {
+                    let replica = self.context.node().replica(*log);
+                    let Some(offsets) = replica.as_ref().and_then(mixed_segment) else { continue };
+                    let error = format!(
+                        "deleted records share a segment with those before offset {}, and leave \
+                         the disk when these are consumed or deleted, too",
+                        offsets.end
+                    );
+                    failures.add(self.context.partition_name(*log), error);
                 }
                 Leftover::Quarantined(_) => {
                     failures.add(String::new(), "only an operator deletes the logs in quarantine");
@@ -179,6 +196,22 @@ impl Erasure {
             "a segment with deleted records cannot be deleted; see the log of the node"
         }
     }
+}
+
+/// Returns the offsets of the segment in which the log of a replica starts, unless it starts with
+/// that segment.
+fn mixed_segment(handle: &Handle) -> Option<Range<u64>> {
+    let log_start = handle.status().log_start;
+    let segments = handle.reader().segments();
+    let mut end = handle.reader().log_end_offset();
+    for segment in segments.iter().rev() {
+        let start = segment.base_offset();
+        if start <= log_start {
+            return (start < log_start && log_start < end).then_some(start..end);
+        }
+        end = start;
+    }
+    None
 }
 
 /// Runs work that blocks on the disk.

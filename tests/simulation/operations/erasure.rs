@@ -283,3 +283,25 @@ async fn the_doctor_reports_deleted_records_that_stay() {
     sleep(DEADLINE).await;
     wait_for("the finding", async || findings().await.contains("uploads are off")).await;
 }
+
+#[apply(simulated)]
+async fn the_doctor_reports_deleted_records_in_a_segment_that_stays() {
+    let cluster = Cluster::start_with(1, configure).await;
+    let client = cluster.client();
+    client.create_topic(NewTopic::new("orders").partitions(1)).await.unwrap();
+    put_marker(&client, "orders", 0).await;
+    put(&client, "orders", "other", Some(b"kept".to_vec())).await;
+    client.delete_records("orders", 0, 1).await.unwrap();
+    let findings = async || {
+        let found = client.call(FindProblemsRequest {}).await.unwrap().findings;
+        found.into_iter().map(|it| it.what).collect::<Vec<_>>().join("\n")
+    };
+    sleep(DEADLINE).await;
+    assert!(has(&search_node(&cluster.nodes[0]), "orders", "orders"));
+    wait_for("the finding", async || findings().await.contains("those before offset 2")).await;
+
+    client.delete_records("orders", 0, 2).await.unwrap();
+    sleep(DEADLINE).await;
+    assert!(!findings().await.contains("erasure"));
+    assert_eq!(search_node(&cluster.nodes[0]), Found::new());
+}
