@@ -48,18 +48,12 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn list_topics(&self, prefix: &str) -> Result<Vec<api::TopicSummary>, Error> {
-        let mut topics = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let prefix = prefix.to_owned();
-            let request = api::ListTopicsRequest { prefix, page_size: PAGE_SIZE, page_token };
-            let page = self.call(request).await?;
-            topics.extend(page.topics);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(topics);
-            }
-        }
+        let request = api::ListTopicsRequest {
+            prefix: prefix.to_owned(),
+            page_size: PAGE_SIZE,
+            ..Default::default()
+        };
+        Ok(self.call_pages(request).await?.topics)
     }
 
     /// Changes the configuration of a topic. The keys in `reset` return to their defaults.
@@ -152,16 +146,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn list_users(&self) -> Result<Vec<api::User>, Error> {
-        let mut users = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let page = self.call(api::ListUsersRequest { page_token }).await?;
-            users.extend(page.users);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(users);
-            }
-        }
+        Ok(self.call_pages(api::ListUsersRequest::default()).await?.users)
     }
 
     /// Lists the transactions that are open or whose outcome has not reached every partition,
@@ -170,17 +155,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn list_transactions(&self) -> Result<Vec<api::Transaction>, Error> {
-        let mut transactions = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = api::ListTransactionsRequest { page_token, page_size: 0 };
-            let page = self.call(request).await?;
-            transactions.extend(page.transactions);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(transactions);
-            }
-        }
+        Ok(self.call_pages(api::ListTransactionsRequest::default()).await?.transactions)
     }
 
     /// Describes the cluster and its nodes as seen by the node that answers.

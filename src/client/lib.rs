@@ -37,6 +37,7 @@ mod error;
 mod group;
 mod latest;
 mod link;
+mod pages;
 mod producer;
 mod queue;
 mod record;
@@ -59,6 +60,7 @@ pub use group::{
     Rebalance, Revoked, RevokedPartitions, TopicPartition,
 };
 pub use latest::Latest;
+pub use pages::Paged;
 pub use producer::{
     BATCHES_IN_FLIGHT_MAX, DeliveryFuture, Producer, ProducerConfig, RecordMetadata,
 };

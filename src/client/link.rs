@@ -32,17 +32,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn list_links(&self) -> Result<Vec<api::Link>, Error> {
-        let mut links = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = api::ListLinksRequest { page_token };
-            let page = self.call(request).await?;
-            links.extend(page.links);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(links);
-            }
-        }
+        Ok(self.call_pages(api::ListLinksRequest::default()).await?.links)
     }
 
     /// Describes a link with its partitions.
@@ -50,17 +40,8 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`], [`Error::Unavailable`].
     pub async fn describe_link(&self, name: &str) -> Result<api::DescribeLinkResponse, Error> {
-        let mut partitions = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = api::DescribeLinkRequest { name: name.to_owned(), page_token };
-            let page = self.call(request).await?;
-            partitions.extend(page.partitions);
-            if page.next_page_token.is_empty() {
-                return Ok(api::DescribeLinkResponse { partitions, ..page });
-            }
-            page_token = page.next_page_token;
-        }
+        self.call_pages(api::DescribeLinkRequest { name: name.to_owned(), ..Default::default() })
+            .await
     }
 
     /// Changes a link.
@@ -113,21 +94,9 @@ impl Client {
         &self,
         cluster_id: String,
     ) -> Result<api::DescribeOriginResponse, Error> {
-        let mut topics = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = api::DescribeOriginRequest {
-                page_token,
-                cluster_id: cluster_id.clone(),
-                with_mirrors: true,
-            };
-            let page = self.call(request).await?;
-            topics.extend(page.topics);
-            if page.next_page_token.is_empty() {
-                return Ok(api::DescribeOriginResponse { topics, ..page });
-            }
-            page_token = page.next_page_token;
-        }
+        let request =
+            api::DescribeOriginRequest { cluster_id, with_mirrors: true, ..Default::default() };
+        self.call_pages(request).await
     }
 
     /// Reads the definitions of a primary, for its standby. Makes one attempt.

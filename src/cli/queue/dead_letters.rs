@@ -154,18 +154,9 @@ async fn read(
     filter: &Filter,
     with_records: bool,
 ) -> Result<Vec<FailedRecord>, Error> {
-    let mut failed = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let filter = Some(filter.message());
-        let request = ListFailedRecordsRequest { filter, page_size: 0, page_token, with_records };
-        let page = client.call(request).await?;
-        failed.extend(page.records);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(failed);
-        }
-    }
+    let filter = Some(filter.message());
+    let request = ListFailedRecordsRequest { filter, with_records, ..Default::default() };
+    Ok(client.call_pages(request).await?.records)
 }
 
 fn print(failed: &[FailedRecord], each: bool, output: &mut Output) -> anyhow::Result<()> {

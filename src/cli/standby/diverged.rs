@@ -173,16 +173,7 @@ impl Resend {
 
 /// Returns all topics that are set aside.
 pub(crate) async fn list(client: &Client) -> Result<Vec<DivergedTopic>, Error> {
-    let mut topics = Vec::new();
-    let mut page_token = String::new();
-    loop {
-        let page = client.call(ListDivergedRequest { page_token }).await?;
-        topics.extend(page.topics);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(topics);
-        }
-    }
+    Ok(client.call_pages(ListDivergedRequest::default()).await?.topics)
 }
 
 /// Resends the records of a topic as `request` says, and adds their number to `records`.

@@ -47,20 +47,8 @@ impl Client {
     /// # Errors
     /// [`Error::NotFound`], [`Error::Unavailable`].
     pub async fn describe_group(&self, group: &str) -> Result<api::Group, Error> {
-        let mut described = api::Group::default();
-        let mut page_token = String::new();
-        loop {
-            let request = api::DescribeGroupRequest { group: group.to_owned(), page_token };
-            let page = self.call(request).await?;
-            let mut partitions = described.partitions;
-            described = page.group.unwrap_or_default();
-            partitions.append(&mut described.partitions);
-            described.partitions = partitions;
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(described);
-            }
-        }
+        let request = api::DescribeGroupRequest { group: group.to_owned(), ..Default::default() };
+        Ok(self.call_pages(request).await?.group.unwrap_or_default())
     }
 
     /// Lists the groups whose names begin with `prefix`, sorted by name.
@@ -68,18 +56,12 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn list_groups(&self, prefix: &str) -> Result<Vec<api::GroupSummary>, Error> {
-        let mut groups = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let prefix = prefix.to_owned();
-            let request = api::ListGroupsRequest { prefix, page_size: PAGE_SIZE, page_token };
-            let page = self.call(request).await?;
-            groups.extend(page.groups);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(groups);
-            }
-        }
+        let request = api::ListGroupsRequest {
+            prefix: prefix.to_owned(),
+            page_size: PAGE_SIZE,
+            ..Default::default()
+        };
+        Ok(self.call_pages(request).await?.groups)
     }
 
     /// Changes a queue.
@@ -129,23 +111,9 @@ impl Client {
         partition: u32,
         offset: u64,
     ) -> Result<api::TraceRecordResponse, Error> {
-        let mut events = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let page = self
-                .call(api::TraceRecordRequest {
-                    topic: topic.to_owned(),
-                    partition,
-                    offset,
-                    page_token,
-                })
-                .await?;
-            events.extend(page.events);
-            if page.next_page_token.is_empty() {
-                return Ok(api::TraceRecordResponse { events, ..page });
-            }
-            page_token = page.next_page_token;
-        }
+        let topic = topic.to_owned();
+        self.call_pages(api::TraceRecordRequest { topic, partition, offset, ..Default::default() })
+            .await
     }
 
     /// Deletes a group with its committed offsets. With `force`, deletes it even if it has members.
@@ -170,23 +138,13 @@ impl Client {
         group: &str,
         topics: Vec<api::TopicPartitions>,
     ) -> Result<Vec<api::GroupOffset>, Error> {
-        let mut offsets = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = api::FetchOffsetsRequest {
-                group: group.to_owned(),
-                topics: topics.clone(),
-                page_size: PAGE_SIZE,
-                page_token,
-                find_delayed: false,
-            };
-            let page = self.call(request).await?;
-            offsets.extend(page.offsets);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(offsets);
-            }
-        }
+        let request = api::FetchOffsetsRequest {
+            group: group.to_owned(),
+            topics,
+            page_size: PAGE_SIZE,
+            ..Default::default()
+        };
+        Ok(self.call_pages(request).await?.offsets)
     }
 
     /// Changes the committed offsets of a group. If `topics` is empty, changes them in all

@@ -556,7 +556,7 @@ async fn a_restored_queue_keeps_its_start_in_a_topic_that_is_not_restored() {
     client.delete_topic(TOPIC).await.unwrap();
 
     expect_refusal(client.call(of_topic(time_ms)).await, "group jobs: its offsets in other");
-    restore(client, RestoreRequest { allow_partial: true, ..of_topic(time_ms) }).await;
+    restore(client, RestoreRequest { is_partial: true, ..of_topic(time_ms) }).await;
     assert_eq!(lease(client, 10).await.0, [3]);
 }
 
