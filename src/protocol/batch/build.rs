@@ -1,6 +1,7 @@
 //! Builds record batches in a producer.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::compress::compress;
 use super::error::{Error, Measure};
@@ -172,7 +173,7 @@ fn check_batch(measure: Measure, found: usize, max: u32) -> Result<(), Error> {
 fn record_bytes(record: &Record<'_>) -> usize {
     let key = record.key.map_or(0, |key| length_delimited_bytes(key.len()));
     let value = record.value.map_or(0, |value| length_delimited_bytes(value.len()));
-    let time = record.event_time_ms.map_or(0, |time| 1 + varint_bytes(time.cast_unsigned()));
+    let time = record.event_time_ms.map_or(0, |time| 1 + encoded_len_varint(time.cast_unsigned()));
     let headers = record.headers.iter().map(|header| length_delimited_bytes(header_bytes(*header)));
     key + value + time + headers.sum::<usize>()
 }
@@ -186,11 +187,7 @@ fn header_bytes((name, value): Header<'_>) -> usize {
 
 /// Returns the size of a field whose value has `bytes` bytes, including its key and length.
 pub(super) fn length_delimited_bytes(bytes: usize) -> usize {
-    1 + varint_bytes(bytes as u64) + bytes
-}
-
-pub(super) fn varint_bytes(value: u64) -> usize {
-    (value | 1).ilog2() as usize / 7 + 1
+    1 + encoded_len_varint(bytes as u64) + bytes
 }
 
 fn put_record(buffer: &mut BytesMut, record: &Record<'_>) {
@@ -224,14 +221,6 @@ pub(super) fn put_length(buffer: &mut BytesMut, key: u32, bytes: usize) {
 }
 
 pub(super) fn put_varint_field(buffer: &mut BytesMut, key: u32, value: u64) {
-    put_varint(buffer, key.into());
-    put_varint(buffer, value);
-}
-
-pub(super) fn put_varint(buffer: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        buffer.put_u8(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
-    }
-    buffer.put_u8(value.to_le_bytes()[0]);
+    encode_varint(key.into(), buffer);
+    encode_varint(value, buffer);
 }

@@ -7,11 +7,9 @@
 use std::hash::{BuildHasher as _, RandomState};
 
 use bytes::{Bytes, BytesMut};
+use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::build::{
-    compressed, length_delimited_bytes, put_bytes, put_length, put_varint, put_varint_field,
-    varint_bytes,
-};
+use super::build::{compressed, length_delimited_bytes, put_bytes, put_length, put_varint_field};
 use super::by_node::{is_compressed_by_node, seal};
 use super::skim::{batch_field, payload_crc, record_field};
 use super::{Codec, Error, RecordView, Scratch, verify_stored};
@@ -194,7 +192,7 @@ impl NextBatch {
     ) -> Option<PlacedBatch> {
         let encoded = record.encoded();
         let append_time = source.append_time_ms.cast_unsigned();
-        let time_bytes = record.event_time_ms.map_or(1 + varint_bytes(append_time), |_| 0);
+        let time_bytes = record.event_time_ms.map_or(1 + encoded_len_varint(append_time), |_| 0);
         let bytes = encoded.len() + time_bytes;
         let is_full = self.records.len() + length_delimited_bytes(bytes) > MERGED_BYTES_MAX;
         let is_far = |place: &PlacedBatch| {
@@ -215,7 +213,7 @@ impl NextBatch {
         place.offset_count = delta as u32 + 1;
         place.leader_epoch = source.leader_epoch;
         place.append_time_ms = source.append_time_ms;
-        put_varint(&mut self.deltas, delta);
+        encode_varint(delta, &mut self.deltas);
         put_length(&mut self.records, batch_field::RECORDS, bytes);
         self.records.extend_from_slice(encoded);
         if time_bytes > 0 {

@@ -27,6 +27,7 @@ use std::io::{Read, Write as _};
 use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::compress;
 use super::error::{Error, Fault, Measure};
@@ -557,16 +558,11 @@ fn zigzag(value: i64) -> u64 {
 }
 
 fn varint_bytes(value: i64) -> usize {
-    (zigzag(value) | 1).ilog2() as usize / 7 + 1
+    encoded_len_varint(zigzag(value))
 }
 
 fn put_varint(to: &mut BytesMut, value: i64) {
-    let mut value = zigzag(value);
-    while value >= 0x80 {
-        to.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    to.put_u8(value as u8);
+    encode_varint(zigzag(value), to);
 }
 
 #[cold]

@@ -52,11 +52,6 @@ impl TraceContext {
     pub fn parent_id(&self) -> impl fmt::Display {
         format!("{:016x}", self.parent_id)
     }
-
-    /// Returns whether the caller records the trace.
-    pub fn is_sampled(&self) -> bool {
-        self.flags & FLAG_SAMPLED != 0
-    }
 }
 
 impl FromStr for TraceContext {
@@ -113,7 +108,6 @@ mod tests {
         assert_eq!(context.to_string(), GOOD);
         assert_eq!(context.trace_id().to_string(), "0af7651916cd43dd8448eb211c80319c");
         assert_eq!(context.parent_id().to_string(), "b7ad6b7169203331");
-        assert!(context.is_sampled());
     }
 
     #[test]
@@ -152,7 +146,7 @@ mod tests {
         let child = parent.child();
         assert_eq!(child.trace_id().to_string(), parent.trace_id().to_string());
         assert_ne!(child.parent_id().to_string(), parent.parent_id().to_string());
-        assert!(!child.is_sampled());
+        assert_eq!(child.flags, 0);
         assert_eq!(child.to_string().parse(), Ok(child));
     }
 
