@@ -15,6 +15,7 @@ use quipu_testing::transactions::records;
 use quipu_testing::{Addresses, Cluster, Node, command, files_in, program, tls, wait_for};
 
 use super::archive::Unpacked;
+use super::level_4;
 
 pub const PARTS: [&str; 3] = ["data", "bucket", "tls"];
 /// With this many lines of [`event`], a partition has more than one segment.
@@ -123,6 +124,7 @@ pub async fn create(root: &Path) {
 
     create_compacted_topic(&server).await;
     create_mirror(&server).await;
+    level_4::create(&server).await;
     wait_for_backup(&server).await;
     // The next start then recovers from the journal and the redo log.
     server.node.kill();
@@ -181,6 +183,7 @@ pub async fn expect(server: &Server) {
 
     assert_eq!(server.run("consume prices --until-end -o %k:%v;"), "pot:5;cup:2;");
     assert_eq!(server.run("consume news --until-end"), "mirrored\n");
+    level_4::expect(server).await;
 }
 
 /// Checks the state of the transaction coordinators, which a restore omits.

@@ -20,6 +20,7 @@ mod archive;
 mod compression;
 mod content;
 mod earlier;
+mod level_4;
 mod names;
 mod pair;
 mod queues;
