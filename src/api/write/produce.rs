@@ -189,7 +189,7 @@ async fn find_first_attempt(
     }
 }
 
-/// Creates a request that only looks for an earlier attempt, so the topic need not accept its batch.
+/// Creates a request that only looks for an earlier attempt, even if the topic refuses its batch.
 async fn lookup(
     context: &Context,
     request: ProduceRequest,

@@ -356,7 +356,7 @@ pub fn reads(group: &Group, topic: &Topic) -> bool {
 }
 
 /// Returns the other groups that read a topic, if the topic keeps its records for a first reader.
-/// While none of them has an offset, whatever `group` passes is deleted, even if nobody has read it.
+/// While none of them has an offset, whatever `group` passes is deleted unread.
 pub fn fellow_readers<'a>(
     state: &'a State,
     group: &Group,

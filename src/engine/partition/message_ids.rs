@@ -7,8 +7,8 @@
 //!
 //! In the header of an entry, a hash of the id is in the place of the producer. It has 111 bits, so
 //! that no two messages have the same one. The first bit is set, and no producer has such an id.
-//! With [`HAS_CONTENT_CRC`], a checksum of the keys and values replaces the last 32 bits. It tells a
-//! retry from a reused id even after the first record is deleted.
+//! With [`HAS_CONTENT_CRC`], a checksum of the keys and values replaces the last 32 bits. It tells
+//! a retry from a reused id even after the first record is deleted.
 
 use std::collections::{BTreeMap, VecDeque};
 
