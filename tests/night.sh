@@ -69,6 +69,7 @@ job_upgrade() {
 slow() { part_system --ignored --test-threads=2 "$@"; }
 
 job_operations() {
+    step 'demonstrations, definitions and a baseline' suite program --ignored
     step 'upgrades' slow operations::upgrades::
     # These tests mostly wait until a problem has lasted long enough to be reported.
     step 'remedies' part_system --ignored operations:: --skip operations::upgrades::

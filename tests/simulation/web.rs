@@ -116,7 +116,7 @@ async fn cut_event_streams_miss_no_record_while_leaders_change() {
     let record = Record { value: Some(VALUE), ..Record::default() };
     let mut received = Received { counts: BTreeMap::new(), next: "earliest".to_owned() };
     let mut changes = 0;
-    let runs = if std::env::var_os("QUIPU_NIGHT").is_some() { 100 } else { 12 };
+    let runs = if quipu_testing::is_night() { 100 } else { 12 };
     for run in 0..runs {
         let is_read = Cell::new(false);
         let write = async {

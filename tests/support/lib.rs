@@ -59,3 +59,8 @@ pub use self::node::{Addresses, Node, seeds};
 pub use self::noise::noise;
 pub use self::process::{Process, command, free_address, program};
 pub use self::servers::Servers;
+
+/// Returns true in the long runs, where tests do all of their work instead of a short case.
+pub fn is_night() -> bool {
+    std::env::var_os("QUIPU_NIGHT").is_some()
+}

@@ -25,7 +25,7 @@ use quipu::tls::TlsConfig;
 use quipu_testing::http2::{self, ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS};
 use quipu_testing::tls::{admin_token, authorities, connect_stream, files};
 use quipu_testing::users::add_user;
-use quipu_testing::{Addresses, Node, TIMEOUT, amqp, kafka, temp_dir, wait_for};
+use quipu_testing::{Addresses, Node, TIMEOUT, amqp, is_night, kafka, seed, temp_dir, wait_for};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -522,9 +522,11 @@ impl Target {
         used
     }
 
+    /// Runs all attacks at night, and otherwise one for each protocol, which the seed chooses.
     async fn endure_all(&self, token: &str) {
-        for protocol in protocols(token) {
-            for attack in &ATTACKS {
+        for (number, protocol) in protocols(token).into_iter().enumerate() {
+            let chosen = (number + seed() as usize) % ATTACKS.len();
+            for attack in if is_night() { &ATTACKS[..] } else { &ATTACKS[chosen..=chosen] } {
                 print!("{}, {}: ", protocol.name, attack.name);
                 println!("{} MiB", self.endure(&protocol, attack, token).await >> 20);
             }

@@ -84,11 +84,13 @@ async fn the_console_makes_the_changes_that_it_shows_and_that_its_user_may_make(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn lists_of_records_and_dead_letters_lead_to_what_they_leave_out() {
     run_on_cluster(1, &["records.js", "records-letters.js"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn lists_name_a_partition_without_a_leader() {
     run_on_cluster(3, &["records-outage.js"]).await;
 }
@@ -110,12 +112,14 @@ async fn old_or_unknown_state_does_not_look_healthy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn each_kind_of_login_signs_in_to_the_console() {
     let company = Company::start().await;
     run_with("logins.js", &[&company.node], &company.tls, &company.variables()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn an_operator_switches_over_and_fails_over_in_the_console() {
     tls::require();
     let mut clusters = [Cluster::new(1), Cluster::new(1), Cluster::new(1)];

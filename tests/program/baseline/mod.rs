@@ -13,7 +13,7 @@
 //! | `api.binpb` | the descriptors of `proto/` |
 //! | `names.txt` | its commands, flags, settings, metrics and library names |
 //!
-//! `STORE_BASELINE=1 cargo test --test program baseline::` stores the baseline of this version.
+//! `STORE_BASELINE=1 cargo test --test program baseline:: -- --ignored` stores a new one.
 
 mod api;
 mod archive;
@@ -87,8 +87,9 @@ fn the_names_of_each_release_remain_or_have_an_upgrade_step() {
     }
 }
 
-/// Runs in every test run, so that it still works on the day of a release.
+/// Runs every night, so that it still works on the day of a release.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn this_build_leaves_a_baseline() {
     let root = temp_dir();
     content::create(root.path()).await;

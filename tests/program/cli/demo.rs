@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::support::quipu;
 
 #[test]
+#[ignore = "takes minutes"]
 fn the_demonstrations_lose_no_record() {
     let dir = temp_dir();
     let file = dir.path().join("lines");
@@ -25,6 +26,7 @@ fn the_demonstrations_lose_no_record() {
 }
 
 #[test]
+#[ignore = "takes minutes"]
 fn every_order_is_processed_although_workers_a_service_and_a_leader_fail() {
     let output = quipu(&["demo", "--queue", "--partitions", "2", "-o", "json"]);
     let text = String::from_utf8_lossy(&output.stderr);

@@ -163,7 +163,7 @@ done"#;
 /// The topic has 2 GB at night, and otherwise 500 MB.
 #[tokio::test(flavor = "multi_thread")]
 async fn small_disks_keep_a_large_topic_that_all_clients_read_without_tls() {
-    let round = if std::env::var_os("QUIPU_NIGHT").is_some() { 2_000 } else { 500 };
+    let round = if quipu_testing::is_night() { 2_000 } else { 500 };
     let (mut minio, values) = (Minio::new(), Values::new());
     let mut cluster = Cluster::new(3);
     let _disks = Disks::mount(&mut cluster, "size=200m");

@@ -37,6 +37,7 @@ const PACE: Duration = Duration::from_millis(50);
 const NUMBERS: u64 = 24_000;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes"]
 async fn clients_follow_each_takeover() {
     take_over(&USUAL).await;
 }

@@ -43,7 +43,7 @@ use quipu::batch::{Codec, Record};
 use quipu::client::{Client, OffsetSpec, ProducerConfig};
 use quipu::proto::v1::{CreateGroupRequest, FetchRequest, GroupMode, Permission};
 use quipu_testing::users::create_user;
-use quipu_testing::{Cluster, Process, TIMEOUT, Wait, tls, wait_for};
+use quipu_testing::{Cluster, Process, TIMEOUT, Wait, is_night, tls, wait_for};
 use rustix::process::Signal;
 
 use super::ROOT;
@@ -80,9 +80,14 @@ impl Program {
     }
 }
 
+/// Runs the scenario. Its short case has a lost response and a backlog.
 pub(super) async fn check(program: Program) {
     tls::require();
     lost_response::check(program).await;
+    if !is_night() {
+        let mut test = Test::start_on(program, Cluster::new(3)).await;
+        return test.members_come_and_go_during_a_backlog().await;
+    }
     // A library would connect to the advertised address, past the proxy.
     if !program.is_library() {
         disconnects::check(program).await;
