@@ -160,11 +160,22 @@ fn message(id: &str, key: Option<&str>, value: &str) -> ProduceRequest {
 
 #[apply(simulated)]
 async fn a_reused_message_id_is_refused_after_its_record_is_deleted() {
-    let (mut cluster, leader, _) = start_with_follower().await;
+    let mut cluster = Cluster::start_with(3, |config| {
+        config.storage.segment_bytes = 16 << 10;
+        config.retention_interval = Duration::from_secs(2);
+    })
+    .await;
     let client = cluster.client();
-    client.call(message("order-1", None, "3 cups")).await.unwrap();
-    client.delete_records(TOPIC, 0, 1).await.unwrap();
+    client.create_topic(NewTopic::new(TOPIC).partitions(1)).await.unwrap();
+    // The first record must leave the disks together with its segment.
+    for n in 1..400 {
+        client.call(message(&format!("order-{n}"), None, "3 cups")).await.unwrap();
+    }
+    client.delete_all_records(TOPIC).await.unwrap();
+    sleep(Duration::from_secs(10)).await;
+    let leader = leader(&client, TOPIC, 0).await;
     cluster.node(leader).kill();
+    sleep(Duration::from_secs(5)).await;
     assert!(client.call(message("order-1", None, "3 cups")).await.unwrap().is_duplicate);
     let reused = client.call(message("order-1", None, "4 cups")).await.unwrap_err();
     assert_eq!(reused.reason(), ErrorReason::IdReused, "{reused}");
