@@ -3,11 +3,14 @@
 //! As for queues, a method that changes nothing only reads the metadata. It needs no permission to
 //! manage the exchange then, and the audit log does not show it.
 
+use std::borrow::Cow;
+
 use quipu_api::exchange::message::comparable;
 use quipu_api::gate::{Caller, to};
 use quipu_api::names::RESERVED_PREFIX;
 use quipu_api::{Error, exchange};
-use quipu_engine::cluster::Rejection;
+use quipu_engine::cluster::command::Exchange;
+use quipu_engine::cluster::{Rejection, State};
 use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use super::call;
@@ -40,18 +43,7 @@ pub(super) async fn declare(
     refuse_default(&name)?;
     let stored = client.stored(&name);
     let state = caller.authorize::<to::Describe>(&stored).await?.newest_state().await?;
-    let present = state.exchanges().get(&stored);
-    // Otherwise, two applications would share an exchange without knowing it.
-    if let Some(host) = present.as_ref().map(|present| &present.virtual_host)
-        && !host.is_empty()
-        && *host != client.agreement.virtual_host
-    {
-        return Err(Code::PreconditionFailed.because(format!(
-            "an exchange of vhost '{host}' has the name '{stored}' in the cluster, so {} cannot \
-             exist; use another name",
-            client.describe("exchange", &name)
-        )));
-    }
+    let present = find(client, &state, &name)?;
     if declare.passive {
         return if present.is_some() {
             Ok(ExchangeDeclareOk {})
@@ -79,6 +71,28 @@ pub(super) async fn declare(
     }
     caller.call(request, call()).await?;
     Ok(ExchangeDeclareOk {})
+}
+
+/// Returns the exchange with an AMQP name, if it exists.
+///
+/// # Errors
+/// It belongs to another virtual host. Two applications would share it without knowing.
+fn find<'a>(
+    client: &Client,
+    state: &'a State,
+    name: &str,
+) -> Result<Option<Cow<'a, Exchange>>, Exception> {
+    let stored = client.stored(name);
+    let Some(exchange) = state.exchanges().get(&stored) else { return Ok(None) };
+    let host = &exchange.virtual_host;
+    if !host.is_empty() && *host != client.agreement.virtual_host {
+        return Err(Code::PreconditionFailed.because(format!(
+            "an exchange of vhost '{host}' has the name '{stored}' in the cluster, so {} cannot \
+             exist; use another name",
+            client.describe("exchange", name)
+        )));
+    }
+    Ok(Some(exchange))
 }
 
 /// Returns the exchange that a declaration asks for.
@@ -154,7 +168,7 @@ pub(super) async fn delete(
         force: !delete.if_unused,
     };
     let state = caller.authorize_call(&request).await?.newest_state().await?;
-    if state.exchanges().get(&request.name).is_none() {
+    if find(client, &state, name)?.is_none() {
         return Ok(ExchangeDeleteOk {});
     }
     match caller.call(request, call()).await {

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_util::future::join_all;
 use quipu::amqp::codec::methods::{
-    BasicConsume, BasicQos, QueueDeclare, QueueDelete, QueuePurge, TxCommit, TxRollback, TxSelect,
+    BasicConsume, BasicQos, ExchangeDelete, QueueDeclare, QueueDelete, QueuePurge, TxCommit,
+    TxRollback, TxSelect,
 };
 use quipu::amqp::codec::{Method, Properties, Short, Table, Value};
 use quipu::client::{NewTopic, OffsetSpec};
@@ -629,12 +630,15 @@ async fn a_message_for_the_prefixed_name_of_a_queue_is_not_dropped() {
 }
 
 #[apply(simulated)]
-async fn the_default_virtual_host_cannot_declare_the_exchange_of_another_one() {
+async fn the_default_virtual_host_cannot_declare_or_delete_the_exchange_of_another_one() {
     let cluster = Cluster::start(1).await;
     let address = cluster.nodes[0].address();
     let mut shop = Client::connect_to_virtual_host(address, "shop").await.unwrap();
     shop.call(exchange("events", "fanout")).await.unwrap();
     let refusal = connect(&cluster, 1).await.call(exchange("shop.events", "fanout")).await;
+    assert!(format!("{refusal:?}").contains("an exchange of vhost 'shop'"), "{refusal:?}");
+    let delete = ExchangeDelete { exchange: "shop.events".to_owned(), ..Default::default() };
+    let refusal = connect(&cluster, 1).await.call(delete).await;
     assert!(format!("{refusal:?}").contains("an exchange of vhost 'shop'"), "{refusal:?}");
     shop.call(exchange("events", "fanout")).await.unwrap();
 }
