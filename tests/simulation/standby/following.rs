@@ -193,6 +193,8 @@ async fn one_address_of_the_other_cluster_is_enough() {
         pair.clusters[side].start_all().await;
     }
     pair.settle().await;
+    // A search for addresses that has missed a starting node is repeated after 30 seconds.
+    sleep(Duration::from_secs(35)).await;
     pair.clusters.iter_mut().for_each(|cluster| cluster.node(1).kill());
     produce(&pair.client(), TOPIC, 100..200).await;
     pair.settle().await;
