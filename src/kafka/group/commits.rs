@@ -1,12 +1,13 @@
 //! OffsetCommit, OffsetFetch and OffsetDelete. The offsets are in the logs of the partitions, like
 //! those of gRPC clients.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use quipu_api::convert::OffsetSpec;
 use quipu_api::gate::{Authorized, Gate, to};
 use quipu_api::group::run_valid;
-use quipu_api::peer::RequestContext;
+use quipu_api::peer::{CallError, RequestContext};
 use quipu_api::{Error, PartitionRef};
 use quipu_engine::cluster::State;
 use quipu_engine::cluster::command::{Id, topic_of};
@@ -588,17 +589,22 @@ async fn fill_in(
     };
     let mut unclaimed = HashMap::new();
     for (((response, topic), mut found), log) in known.into_iter().zip(found).zip(partitions) {
-        if found.as_ref().is_ok_and(|found| found.offset == NO_START)
-            && reads_name(group, &topic.name)
-            && !unclaimed.contains_key(&topic.id)
-        {
-            match allowed.unclaimed_partitions(state, group, topic, call_to_leaders()).await {
-                Ok(partitions) => unclaimed.extend([(topic.id, partitions)]),
-                Err(error) => found = Err(error),
+        let mut is_first = false;
+        if found.as_ref().is_ok_and(|it| it.offset == NO_START) && reads_name(group, &topic.name) {
+            // A failure can take until the deadline, so it counts for all partitions of the topic.
+            let known = match unclaimed.entry(topic.id) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => {
+                    let asking =
+                        allowed.unclaimed_partitions(state, group, topic, call_to_leaders());
+                    new.insert(asking.await.map_err(|error| CallError::from(error.detail())))
+                }
+            };
+            match known {
+                Ok(known) => is_first = known.contains(&partition_of(response.partition_index)),
+                Err(error) => found = Err(error.clone().into()),
             }
         }
-        let partition = partition_of(response.partition_index);
-        let is_first = unclaimed.get(&topic.id).is_some_and(|it| it.contains(&partition));
         match found {
             Ok(found) if must_be_stable && found.held_by.is_some() => {
                 // The client asks again.
