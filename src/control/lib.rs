@@ -101,7 +101,7 @@ pub fn start_tasks(
     tasks.spawn(runner.guard("audit_log", audit::flush_regularly(context.clients().clone())));
 
     // The nodes and replicas of the cluster.
-    let (found, present) = watch::channel(None);
+    let (found, present) = watch::channel(reconciler::Progress::default());
     let joined = registration.clone();
     tasks.spawn(runner.run(reconciler::Registration::new(context, joined, found, &readiness)));
     tasks.spawn(runner.run(reconciler::Reconciler::new(context, present, readiness)));

@@ -32,13 +32,21 @@ const RETRY: Duration = Duration::from_secs(5);
 /// Interval at which the running replicas are searched for diverged ones.
 const DIVERGED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How far the [`Registration`] has come.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Progress {
+    /// The committed index of the metadata. A state with at least that index is current.
+    current_index: Option<u64>,
+    /// True if the metadata has the addresses and settings with which the node has started.
+    is_registered: bool,
+}
+
 /// The first steps of a node that has started: it learns which metadata is current, and then
 /// registers itself.
 pub(crate) struct Registration {
     context: Context,
     registration: command::Node,
-    /// Gets the committed index of the metadata. A state with at least that index is current.
-    current_index: watch::Sender<Option<u64>>,
+    progress: watch::Sender<Progress>,
     readiness: Arc<Readiness>,
 }
 
@@ -47,14 +55,11 @@ pub(crate) struct Registration {
 pub(crate) struct Reconciler {
     context: Context,
     states: watch::Receiver<Arc<State>>,
-    /// See [`Registration::current_index`].
-    current_index: watch::Receiver<Option<u64>>,
+    progress: watch::Receiver<Progress>,
     readiness: Arc<Readiness>,
     /// The metadata of the last step, and the replicas that had diverged before that step.
     state: Arc<State>,
     diverged: Vec<StoppedReplica>,
-    /// True if the last step knew the current index.
-    knew_index: bool,
     /// True if `state` is current, and all replicas correspond to it.
     is_matched: bool,
     /// True if the last step has opened all replicas.
@@ -69,10 +74,10 @@ impl Registration {
     pub(crate) fn new(
         context: &Context,
         registration: command::Node,
-        current_index: watch::Sender<Option<u64>>,
+        progress: watch::Sender<Progress>,
         readiness: &Arc<Readiness>,
     ) -> Self {
-        Self { context: context.clone(), registration, current_index, readiness: readiness.clone() }
+        Self { context: context.clone(), registration, progress, readiness: readiness.clone() }
     }
 }
 
@@ -98,13 +103,12 @@ impl Task for Registration {
         };
         // The `Reconciler` creates and deletes no replica until its metadata has reached this
         // index.
-        self.current_index.send_replace(Some(index));
+        self.progress.send_modify(|progress| progress.current_index = Some(index));
         let node = self.context.node();
         let state = node.wait_for_state(index).await;
-        if let Err(rejection) =
-            register(node, self.context.proposer(), &self.registration, &state).await
-        {
-            self.context.runner().end_node(rejection.to_string());
+        match register(node, self.context.proposer(), &self.registration, &state).await {
+            Ok(()) => self.progress.send_modify(|progress| progress.is_registered = true),
+            Err(rejection) => self.context.runner().end_node(rejection.to_string()),
         }
         Ok(())
     }
@@ -116,21 +120,20 @@ impl Task for Registration {
 }
 
 impl Reconciler {
-    /// Creates the task. `current_index` is the receiver of the channel that `Registration` fills.
+    /// Creates the task. `progress` is the receiver of the channel that `Registration` fills.
     /// The first step visits all replicas.
     pub(crate) fn new(
         context: &Context,
-        current_index: watch::Receiver<Option<u64>>,
+        progress: watch::Receiver<Progress>,
         readiness: Arc<Readiness>,
     ) -> Self {
         Self {
             context: context.clone(),
             states: context.node().watch_state(),
-            current_index,
+            progress,
             readiness,
             state: context.node().state(),
             diverged: Vec::new(),
-            knew_index: false,
             is_matched: false,
             is_whole: false,
             may_visit_changes_only: false,
@@ -165,15 +168,14 @@ impl Task for Reconciler {
     /// registered, and all replicas run that are not lost.
     async fn step(&mut self) -> Result<(), Failures> {
         let node = self.context.node().clone();
+        let Progress { current_index, is_registered } = *self.progress.borrow_and_update();
         let state = self.states.borrow_and_update().clone();
-        let current_index = *self.current_index.borrow_and_update();
         // Outdated metadata, as after a restart, may only open replicas, but not create or delete
         // any.
         let is_current = current_index.is_some_and(|index| state.applied_index() >= index);
         self.diverged = node.registry().diverged();
         let earlier = self.matched_state(&state);
         self.state = state.clone();
-        self.knew_index = current_index.is_some();
         // If the step returns early, the next step must visit all replicas again.
         self.is_whole = false;
         self.is_matched = false;
@@ -214,13 +216,13 @@ impl Task for Reconciler {
                 failures.add(self.context.partition_name(replica.log), error);
             }
         }
-        if is_current && blocked.is_none() && state.node(node.id()).is_some() {
+        if is_current && is_registered && blocked.is_none() && state.node(node.id()).is_some() {
             self.readiness.finish_start();
         }
         failures.into_result()
     }
 
-    /// Waits for a relevant change of the metadata, for the current index, or for a newly diverged
+    /// Waits for a relevant change of the metadata, for the registration, or for a newly diverged
     /// replica. Waits at most for `RETRY` while a replica does not run.
     async fn wait(&mut self) {
         // Most commands change only groups. They need no step if all replicas match already.
@@ -234,7 +236,7 @@ impl Task for Reconciler {
         let limit = if self.is_whole && self.diverged.is_empty() { IDLE_PAUSE_MAX } else { RETRY };
         tokio::select! {
             _ = self.states.wait_for(needs_step) => self.may_visit_changes_only = self.is_matched,
-            _ = self.current_index.changed(), if !self.knew_index => {}
+            Ok(()) = self.progress.changed() => self.may_visit_changes_only = self.is_matched,
             () = wait_for_diverged(self.context.node(), &self.diverged) => {}
             () = sleep(limit) => {}
         }
