@@ -7,15 +7,16 @@ use quipu_protocol::proto::v1 as api;
 use quipu_protocol::proto::v1::RouteAction;
 use quipu_protocol::tls::{ADMIN, Scram, token_id};
 use quipu_protocol::types::now_ms;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{View, routes};
+use crate::context::freshness::METADATA_LEASE;
 use crate::convert::{check_group_name, check_name};
 use crate::error::AccessError;
 use crate::limits::quota::RATE_MIN;
 use crate::page::Page;
-use crate::peer::RequestContext;
+use crate::peer::{Backoff, RequestContext};
 use crate::{Context, Error, Freshness};
 
 const GRANTS_MAX: usize = 100;
@@ -207,7 +208,7 @@ async fn change(
         let state = context.state(Freshness::Linearizable).await?;
         let before = state.user(name).cloned();
         let after = change(before.clone())?;
-        let (routes, described) = match &before {
+        let (routes, mut described) = match &before {
             Some(before) => routes::outliving(&state, before, after.as_ref()),
             None => Default::default(),
         };
@@ -221,14 +222,61 @@ async fn change(
         };
         let set = SetUser {
             name: name.to_owned(),
-            before,
+            before: before.clone(),
             after: after.clone(),
             new_identities,
             removed_routes,
         };
         match context.propose(CommandKind::SetUser(set)).await {
             Err(Error::Metadata(Rejection::Stale)) if Instant::now() < call.deadline => {}
-            changed => return changed.map(|_| (after, described)),
+            Err(error) => return Err(error),
+            Ok(_) => {
+                if let (RouteAction::Unbind, Some(before)) = (action, &before) {
+                    described.extend(remove_late_routes(context, before, call).await?);
+                }
+                return Ok((after, described));
+            }
+        }
+    }
+}
+
+/// Removes the routes that were created while a user was losing its permissions, and describes them.
+async fn remove_late_routes(
+    context: &Context,
+    before: &User,
+    call: RequestContext,
+) -> Result<Vec<String>, Error> {
+    // Until then, other nodes can accept routes on the strength of the former permissions.
+    sleep(METADATA_LEASE).await;
+    let remove = || async {
+        let state = context.state(Freshness::Linearizable).await?;
+        let user = state.user(&before.name).cloned();
+        let (routes, described) = routes::outliving(&state, before, user.as_ref());
+        if !described.is_empty() {
+            let set = SetUser {
+                name: before.name.clone(),
+                before: user.clone(),
+                after: user,
+                new_identities: Vec::new(),
+                removed_routes: Some(routes),
+            };
+            context.propose(CommandKind::SetUser(set)).await?;
+        }
+        Ok::<_, Error>(described)
+    };
+    let mut pauses = Backoff::default();
+    loop {
+        match remove().await {
+            Ok(described) => return Ok(described),
+            Err(_) if pauses.wait(call.deadline).await => {}
+            // The client must not repeat the call, which would find nothing to revoke.
+            Err(error) => {
+                return Err(Error::Precondition(format!(
+                    "{} has lost its permissions and routes, but routes that were created in the \
+                     last seconds may remain, so check `quipu dump`: {error}",
+                    before.name
+                )));
+            }
         }
     }
 }
