@@ -7,11 +7,12 @@ use std::borrow::Cow;
 
 use quipu_api::exchange::message::comparable;
 use quipu_api::gate::{Caller, to};
-use quipu_api::names::RESERVED_PREFIX;
+use quipu_api::names::{RESERVED_PREFIX, host_of_exchange};
 use quipu_api::{Error, exchange};
 use quipu_engine::cluster::command::Exchange;
 use quipu_engine::cluster::{Rejection, State};
 use quipu_protocol::proto::v1::{self as api, ExchangeType};
+use quipu_protocol::types::Level;
 
 use super::call;
 use super::client::Client;
@@ -59,7 +60,9 @@ pub(super) async fn declare(
             return Err(Code::PreconditionFailed.because(format!("inequivalent arg: {error}")));
         }
         // An exchange of an earlier version, or one from the command line, gets its host now.
-        let adopts = present.lacks_host_of(&declared) && !name.starts_with(RESERVED_PREFIX);
+        let adopts = present.lacks_host_of(&declared)
+            && state.level() >= Level::SECOND
+            && Exchange::predeclared(&stored).is_none();
         if adopts && caller.may(&request) {
             caller.call(request, call()).await?;
         }
@@ -85,7 +88,7 @@ fn find<'a>(
     let stored = client.stored(name);
     let Some(exchange) = state.exchanges().get(&stored) else { return Ok(None) };
     let host = &exchange.virtual_host;
-    if !host.is_empty() && *host != client.agreement.virtual_host {
+    if !host.is_empty() && host.trim_start_matches('/') != client.agreement.virtual_host {
         return Err(Code::PreconditionFailed.because(format!(
             "an exchange of vhost '{host}' has the name '{stored}' in the cluster, so {} cannot \
              exist; use another name",
@@ -133,10 +136,6 @@ fn exchange_of(
             return Err(Code::PreconditionFailed.because(text));
         }
     };
-    // A name with a hash does not show its host, so no pattern can be meant for that host.
-    let host = &client.agreement.virtual_host;
-    let is_shown = stored.starts_with(&format!("{host}."));
-    let virtual_host = if is_shown { host.clone() } else { String::new() };
     Ok(api::Exchange {
         name: stored.to_owned(),
         r#type: kind.into(),
@@ -145,7 +144,7 @@ fn exchange_of(
         internal: declare.internal,
         auto_delete: declare.auto_delete,
         transient: !declare.durable,
-        virtual_host,
+        virtual_host: host_of_exchange(&client.agreement.virtual_host, stored).to_owned(),
     })
 }
 

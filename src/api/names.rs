@@ -17,6 +17,10 @@ use quipu_protocol::proto::v1 as api;
 
 /// The beginning of the names that clients may not choose.
 pub const RESERVED_PREFIX: &str = "amq.";
+/// The end of the names of FIFO queues in SQS, and of FIFO topics in SNS.
+pub const FIFO: &str = ".fifo";
+/// The default virtual host, in the field in which an empty text means that the host is unknown.
+pub const DEFAULT_HOST: &str = "/";
 /// Maximum length of a name in the cluster. It leaves space for the suffix of a priority's topic.
 const NAME_BYTES_MAX: usize = 230;
 /// Length of the readable part of a name that ends with a hash.
@@ -42,6 +46,17 @@ pub fn stored_name<'a>(virtual_host: &str, name: &'a str) -> Cow<'a, str> {
     let hash = digest(&SHA256, full.as_bytes());
     let hash = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
     Cow::Owned(format!("{readable}-{:016x}", u64::from_be_bytes(*hash)))
+}
+
+/// Returns the virtual host to store with an exchange, so that no other host can declare it. Empty
+/// if no other host could mean that name.
+pub fn host_of_exchange<'a>(virtual_host: &'a str, stored: &str) -> &'a str {
+    match stored.strip_prefix(virtual_host) {
+        Some(_) if virtual_host.is_empty() && stored.contains('.') => DEFAULT_HOST,
+        Some(rest) if rest.starts_with('.') => virtual_host,
+        // A name with a hash may not show its host, so no pattern can be meant for that host.
+        _ => "",
+    }
 }
 
 /// Returns the name that AMQP clients know a queue by.

@@ -12,8 +12,9 @@ use quipu::amqp::codec::methods::{
 use quipu::amqp::codec::{Method, Properties, Short, Table, Value};
 use quipu::client::{NewTopic, OffsetSpec};
 use quipu::proto::v1::{
-    AlterGroupRequest, CreateGroupRequest, DeadLetterRoute, FindProblemsRequest, Header, LogRecord,
-    PublishRequest, ReceiveRequest, SubscribeRequest, UnsubscribeRequest,
+    AlterGroupRequest, CreateGroupRequest, CreateUserRequest, DeadLetterRoute, DeleteUserRequest,
+    FindProblemsRequest, Grant, Header, LogRecord, Permission, PublishRequest, ReceiveRequest,
+    RouteAction, SubscribeRequest, UnsubscribeRequest,
 };
 use quipu_testing::amqp::{Client, Confirm, bind, durable, exchange, message, unbind};
 use quipu_testing::queues::{self, send_one};
@@ -641,6 +642,45 @@ async fn the_default_virtual_host_cannot_declare_or_delete_the_exchange_of_anoth
     let refusal = connect(&cluster, 1).await.call(delete).await;
     assert!(format!("{refusal:?}").contains("an exchange of vhost 'shop'"), "{refusal:?}");
     shop.call(exchange("events", "fanout")).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn another_virtual_host_cannot_take_an_exchange_of_the_default_one() {
+    let (cluster, mut client) = start(1, Table::default()).await;
+    client.call(exchange("shop.events", "fanout")).await.unwrap();
+    // The built-in exchange stays with its host.
+    client.call(exchange("shop.amq.topic", "topic")).await.unwrap();
+    let address = cluster.nodes[0].address();
+    let mut shop = Client::connect_to_virtual_host(address, "shop").await.unwrap();
+    shop.call(exchange("amq.topic", "topic")).await.unwrap();
+    let refusal = shop.call(exchange("events", "fanout")).await;
+    assert!(format!("{refusal:?}").contains("an exchange of vhost '/'"), "{refusal:?}");
+    client.call(exchange("shop.events", "fanout")).await.unwrap();
+}
+
+#[apply(simulated)]
+async fn a_revocation_removes_the_bindings_that_are_created_at_the_same_time() {
+    quipu_testing::tls::require();
+    let (cluster, mut client) = start(3, Table::default()).await;
+    client.call(exchange("events", "direct")).await.unwrap();
+    let grant = |permission: Permission| Grant { permission: permission.into(), name: "*".into() };
+    let grants = vec![grant(Permission::Read), grant(Permission::Write)];
+    let admin = cluster.client();
+    let name = "intern".to_owned();
+    let create = CreateUserRequest { name: name.clone(), grants, ..Default::default() };
+    admin.call(create).await.unwrap();
+    let keys = ["a", "b", "c", "d", "e"];
+    let binding = async {
+        for key in keys {
+            client.call(bind("events", key, JOBS)).await.unwrap();
+        }
+    };
+    let delete = DeleteUserRequest { name, routes: RouteAction::Unbind.into() };
+    let ((), deleted) = tokio::join!(binding, admin.call(delete));
+    for key in keys {
+        assert_eq!(client.publish("events", key, "").await, Ok(Confirm::Returned), "{key}");
+    }
+    assert_eq!(deleted.unwrap().routes.len(), keys.len());
 }
 
 #[apply(simulated)]

@@ -24,6 +24,7 @@ use quipu_protocol::proto::v1::{self as api, ExchangeType};
 
 use self::publish::KEY_BYTES_MAX;
 use crate::access::View;
+use crate::names::{DEFAULT_HOST, host_of_exchange};
 use crate::page::{Page, page_size};
 use crate::peer::RequestContext;
 use crate::{Context, Error, Freshness, convert};
@@ -34,7 +35,6 @@ const ARGUMENTS_BYTES_MAX: usize = 4 << 10;
 /// Serves a CreateExchange request.
 pub async fn create(
     context: &Context,
-
     request: api::CreateExchangeRequest,
     call: RequestContext,
 ) -> Result<api::CreateExchangeResponse, Error> {
@@ -87,7 +87,6 @@ pub(crate) fn check_deletable(state: &State, name: &str) -> Result<(), Error> {
 /// Serves a Bind request.
 pub async fn bind(
     context: &Context,
-
     request: api::BindRequest,
     call: RequestContext,
 ) -> Result<api::BindResponse, Error> {
@@ -184,9 +183,10 @@ pub fn exchange_of(given: Option<api::Exchange>) -> Result<Exchange, Error> {
     if !given.alternate.is_empty() {
         convert::check_name(&given.alternate)?;
     }
-    let is_in_host = |rest: &str| given.virtual_host.is_empty() || rest.starts_with('.');
-    if !given.name.strip_prefix(&given.virtual_host).is_some_and(is_in_host) {
-        return Err(Error::field("exchange.virtual_host", "the part of the name before a dot"));
+    let host = given.virtual_host.as_str();
+    if !matches!(host, "" | DEFAULT_HOST) && host_of_exchange(host, &given.name) != host {
+        let expected = "/, or the part of the name before a dot";
+        return Err(Error::field("exchange.virtual_host", expected));
     }
     let kind = match ExchangeType::try_from(given.r#type) {
         Ok(ExchangeType::Unspecified | ExchangeType::Direct) => ExchangeKind::Direct,

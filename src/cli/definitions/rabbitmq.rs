@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quipu_api::exchange::message::{Value as AmqpValue, comparable};
 use quipu_api::group::arguments::{HONORED, QUEUE_TYPE};
-use quipu_api::names::{RESERVED_PREFIX, stored_name};
+use quipu_api::names::{RESERVED_PREFIX, host_of_exchange, stored_name};
 use quipu_protocol::proto::v1::{self as api, Declaration};
 
 use super::check::{check_exchange, dead_end};
@@ -217,8 +217,6 @@ impl Translation {
             }
         }
         let alternate = arguments.text("alternate-exchange")?;
-        // A name with a hash does not show its host.
-        let shows_host = stored.starts_with(&format!("{}.", entry.host));
         let settings = api::Exchange {
             name: stored.clone(),
             r#type: kind.into(),
@@ -227,7 +225,7 @@ impl Translation {
             internal: entry.fields.flag("internal", false)?,
             auto_delete: entry.fields.flag("auto_delete", false)?,
             transient: !entry.fields.flag("durable", true)?,
-            virtual_host: if shows_host { entry.host.to_owned() } else { String::new() },
+            virtual_host: host_of_exchange(entry.host, &stored).to_owned(),
         };
         let exchange = Exchange { line: entry.line, settings, ..Exchange::default() };
         add(&mut self.all.exchanges, stored, exchange, entry)

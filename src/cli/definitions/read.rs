@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quipu_api::group::admin::{self, SESSION_TIMEOUT_MS};
+use quipu_api::names::{DEFAULT_HOST, host_of_exchange};
 use quipu_api::topic_settings::{Setting, Settings, canonical_name};
 use quipu_api::{access, convert, exchange};
 use quipu_protocol::proto::v1::{
@@ -287,7 +288,10 @@ fn exchange(name: &str, node: &Node) -> Result<Exchange, Mistake> {
         internal: fields.flag("internal", false)?,
         auto_delete: fields.flag("auto-delete", false)?,
         transient: !fields.flag("durable", true)?,
-        virtual_host: fields.text("virtual-host")?.trim_start_matches('/').to_owned(),
+        virtual_host: match fields.text("virtual-host")?.as_str() {
+            DEFAULT_HOST => host_of_exchange("", name).to_owned(),
+            host => host.trim_start_matches('/').to_owned(),
+        },
     };
     exchange::exchange_of(Some(exchange.settings.clone())).map_err(|error| node.mistake(error))?;
     for item in fields.items("bindings") {

@@ -89,8 +89,8 @@ pub struct Exchange {
     /// restarts all the same, but a later declaration must repeat the flag.
     #[prost(bool, tag = "7")]
     pub is_transient: bool,
-    /// The virtual host in which an AMQP client has declared the exchange. Empty for `/`, and if it
-    /// is unknown. From level 4.
+    /// The virtual host in which an AMQP client has declared the exchange. Empty if it is unknown,
+    /// and for a name without a dot, which only `/` can have. From level 4.
     #[prost(string, tag = "9")]
     pub virtual_host: String,
 }
