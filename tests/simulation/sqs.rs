@@ -1,11 +1,12 @@
 //! The attributes of SQS that depend on time. `tests/api/sqs.rs` has the details of the protocol.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quipu::proto::v1::{AlterGroupRequest, FindProblemsRequest};
+use quipu::proto::v1::{AlterGroupRequest, CreateGroupRequest, FindProblemsRequest, OwnTopic};
 use quipu_testing::http1::{request, send};
-use quipu_testing::leader;
+use quipu_testing::{leader, queues};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -260,4 +261,23 @@ async fn a_receive_attempt_returns_its_messages_again_after_the_death_of_the_lea
     let aws = Aws(cluster.running().next().unwrap().address());
     assert_eq!(aws.sqs("ReceiveMessage", attempt("first")).await, first);
     assert_eq!(aws.sqs("ReceiveMessage", attempt("second")).await, json!({}));
+}
+
+#[apply(simulated)]
+async fn a_deduplication_id_counts_in_all_partitions_unless_its_scope_is_the_message_group() {
+    let (cluster, aws) = start(3).await;
+    for (scope, expected) in [("queue", 1), ("messageGroup", 8)] {
+        let queue = format!("{scope}.fifo");
+        let own_topic = Some(OwnTopic { partition_count: 4, ..OwnTopic::default() });
+        let create = CreateGroupRequest { own_topic, ..queues::with_own_topic(&queue) };
+        cluster.client().create_group(create).await.unwrap();
+        aws.set(&queue, "DeduplicationScope", scope).await;
+        let mut ids = HashSet::new();
+        for group in 0..8 {
+            let message = json!({"QueueUrl": queue, "MessageBody": "paid",
+                "MessageGroupId": group.to_string(), "MessageDeduplicationId": "order-7"});
+            ids.insert(aws.sqs("SendMessage", message).await["MessageId"].to_string());
+        }
+        assert_eq!(ids.len(), expected, "{scope}");
+    }
 }

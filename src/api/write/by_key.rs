@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quipu_engine::cluster::command::Topic;
 use quipu_engine::partition::MESSAGE_ID_MS;
 use quipu_protocol::batch::{self, Limits, Scratch, Splitter, Verified, key, plain_bytes};
 use quipu_protocol::proto::error::Effect;
@@ -15,6 +16,7 @@ use uuid::Uuid;
 
 use super::event_times::EventTimes;
 use super::produce;
+use crate::names::FIFO;
 use crate::peer::RequestContext;
 use crate::tasks::join_limited;
 use crate::{Context, Error, Freshness};
@@ -32,8 +34,8 @@ type Batches = Vec<(Bytes, u32)>;
 struct SplitBatch {
     record_partitions: Vec<u32>,
     batches: Vec<(u32, Batches)>,
-    /// The other partitions to which a message with an id went before recent additions.
-    former_partitions: BTreeSet<u32>,
+    /// The other partitions that may know the message id of the request.
+    other_partitions: BTreeSet<u32>,
 }
 
 /// The outcome of the batches of one partition.
@@ -59,17 +61,20 @@ pub(super) async fn produce_by_key(
     // looked for an earlier attempt.
     let checks_limits = request.message_id.is_empty();
     let (request, split_batch) = split_request(context, request, checks_limits).await?;
-    let SplitBatch { record_partitions, batches, former_partitions } = split_batch;
+    let SplitBatch { record_partitions, batches, other_partitions } = split_batch;
     if !request.message_id.is_empty() {
         produce::check_message_id(&request, record_partitions.len() as u32)?;
     }
-    // DURABILITY: a retry would otherwise be stored again, in the key's new partition.
-    for partition in former_partitions {
+    // DURABILITY: a repetition would otherwise be stored again, in another partition.
+    let lookups = other_partitions.into_iter().map(|partition| {
         let lookup =
             ProduceRequest { partition: Some(partition), is_lookup: true, ..request.clone() };
-        let found = store(context, lookup, batches[0].1.clone(), call).await;
-        let is_absent =
-            |error: &Error| error.is_not_stored() && error.reason() != Some(ErrorReason::IdReused);
+        let batches = batches[0].1.clone();
+        async move { (partition, store(context, lookup, batches, call).await) }
+    });
+    let is_absent =
+        |error: &Error| error.is_not_stored() && error.reason() != Some(ErrorReason::IdReused);
+    for (partition, found) in join_limited(PARTITIONS_AT_ONCE, lookups).await {
         if !found.error.as_ref().is_some_and(is_absent) {
             return respond(vec![partition], vec![(partition, found)]);
         }
@@ -80,6 +85,15 @@ pub(super) async fn produce_by_key(
     });
     let stored = join_limited(PARTITIONS_AT_ONCE, writes).await;
     respond(record_partitions, stored)
+}
+
+/// Returns true for a FIFO queue of SQS or topic of SNS whose ids count across message groups, and
+/// thus across keys.
+fn has_topic_wide_ids(topic: &Topic) -> bool {
+    let has = |key, value| topic.settings.get(key).is_some_and(|found| found == value);
+    topic.name.ends_with(FIFO)
+        && !has("sqs.DeduplicationScope", "messageGroup")
+        && !has("sns.FifoThroughputScope", "MessageGroup")
 }
 
 /// Splits the batch of a request without a partition. Returns the other fields for its parts. The
@@ -111,6 +125,7 @@ async fn split_request(
         let state = context.node().state();
         former_counts = context.additions().recent_counts(&state, found.topic(), FORMER_ID_TIME);
     }
+    let asks_all = !checks_limits && has_topic_wide_ids(found.topic());
     let message_id = request.message_id.clone();
     let split = move |scratch: &mut Scratch| {
         let verified = batch::verify(&batch, crc, &limits, scratch)?;
@@ -125,10 +140,12 @@ async fn split_request(
         for former_count in former_counts {
             let key = verified.records().next().and_then(|record| record.key);
             let former = key::partition_of(key.unwrap_or(message_id.as_bytes()), former_count);
-            if former != split.record_partitions[0] {
-                split.former_partitions.insert(former);
-            }
+            split.other_partitions.insert(former);
         }
+        if asks_all {
+            split.other_partitions.extend(0..count);
+        }
+        split.other_partitions.remove(&split.record_partitions[0]);
         Ok(split)
     };
     let split_batch = context.compute(bytes, split).await?;
@@ -175,7 +192,7 @@ fn split(
         // The batch can be stored unchanged, even if it is compressed.
         let whole = vec![(batch.clone(), record_partitions.len() as u32)];
         let batches = vec![(record_partitions[0], whole)];
-        return SplitBatch { batches, record_partitions, former_partitions: BTreeSet::new() };
+        return SplitBatch { batches, record_partitions, other_partitions: BTreeSet::new() };
     }
     let mut splitters = BTreeMap::new();
     for (partition, record) in record_partitions.iter().zip(verified.records()) {
@@ -189,7 +206,7 @@ fn split(
         batches.map(|batch| (batch.payload, batch.record_count)).collect()
     };
     let batches = splitters.into_iter().map(|(partition, splitter)| (partition, finish(splitter)));
-    SplitBatch { batches: batches.collect(), record_partitions, former_partitions: BTreeSet::new() }
+    SplitBatch { batches: batches.collect(), record_partitions, other_partitions: BTreeSet::new() }
 }
 
 /// Stores the batches of one partition in order, until one fails.

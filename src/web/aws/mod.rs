@@ -34,6 +34,7 @@ use http::{Request, Response, StatusCode};
 use quipu_api::gate;
 use quipu_api::gate::{Authorized, NamesObject, to};
 use quipu_api::limits::calls::CallPermit;
+use quipu_api::names::FIFO;
 use quipu_engine::cluster::State;
 use quipu_protocol::proto::stream::Client;
 use quipu_protocol::proto::v1::{LogBoundary, OffsetSpec, offset_spec};
@@ -57,8 +58,6 @@ const TOKEN: &str = "x-amz-security-token";
 const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// The account in URLs and ARNs. There is only one.
 const ACCOUNT: &str = "000000000000";
-/// The end of the names of FIFO queues and topics.
-const FIFO: &str = ".fifo";
 /// The attribute with the access policy of a queue or topic: see [`check_policy`].
 const POLICY: &str = "Policy";
 
