@@ -103,8 +103,9 @@ type Exchange struct {
 	AutoDelete bool `protobuf:"varint,6,opt,name=auto_delete,json=autoDelete,proto3" json:"auto_delete,omitempty"`
 	// AMQP clients declare the exchange as non-durable. It still survives restarts.
 	Transient bool `protobuf:"varint,7,opt,name=transient,proto3" json:"transient,omitempty"`
-	// The virtual host in which AMQP clients declare the exchange. Empty for `/`. The name must begin
-	// with it and a dot.
+	// The virtual host in which AMQP clients declare the exchange. No other one can declare it then.
+	// Unless the host is `/`, the name must begin with it and a dot. Empty if the host is unknown, or
+	// if the name has no dot.
 	VirtualHost   string `protobuf:"bytes,8,opt,name=virtual_host,json=virtualHost,proto3" json:"virtual_host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -70,8 +70,9 @@ export declare type Exchange = Message<"quipu.v1.Exchange"> & {
   transient: boolean;
 
   /**
-   * The virtual host in which AMQP clients declare the exchange. Empty for `/`. The name must begin
-   * with it and a dot.
+   * The virtual host in which AMQP clients declare the exchange. No other one can declare it then.
+   * Unless the host is `/`, the name must begin with it and a dot. Empty if the host is unknown, or
+   * if the name has no dot.
    *
    * @generated from field: string virtual_host = 8;
    */
