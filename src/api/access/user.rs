@@ -240,7 +240,7 @@ async fn change(
     }
 }
 
-/// Removes the routes that were created while a user was losing its permissions, and describes them.
+/// Removes and describes the routes that were created while a user was losing its permissions.
 async fn remove_late_routes(
     context: &Context,
     before: &User,
