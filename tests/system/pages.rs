@@ -30,66 +30,76 @@ async fn the_website_has_no_script_error_and_cuts_off_no_code() {
 }
 
 macro_rules! pages {
-    ($($(#[$attribute:meta])* $name:ident: $page:literal,)*) => {$(
+    ($(#[$attribute:meta] { $($name:ident: $page:literal,)* })*) => {$($(
         #[tokio::test]
-        $(#[$attribute])*
+        #[$attribute]
         async fn $name() {
             run($page).await;
         }
-    )*};
+    )*)*};
 }
 
 pages! {
-    readme: "README.md",
-    #[ignore = "needs Podman, runc, and the files that `deploy/release` builds"]
-    install: "src/docs/start/install.md",
-    tutorial: "src/docs/start/tutorial.md",
-    topics: "src/docs/concepts/topics.md",
-    groups: "src/docs/concepts/groups.md",
-    queues: "src/docs/concepts/queues.md",
-    subscriptions: "src/docs/concepts/subscriptions.md",
-    exchanges: "src/docs/concepts/exchanges.md",
-    definitions: "src/docs/operations/definitions.md",
-    python: "src/docs/clients/python.md",
-    go: "src/docs/clients/go.md",
-    typescript: "src/docs/clients/typescript.md",
-    #[ignore = "builds the library once more"]
-    java: "src/docs/clients/java.md",
-    grpc: "src/docs/clients/grpc.md",
-    #[ignore = "builds the client and its dependencies once more"]
-    rust: "src/docs/clients/rust.md",
-    kafka: "src/docs/clients/kafka.md",
-    #[ignore = "needs Java and Maven"]
-    kafka_connect: "src/docs/clients/kafka-connect.md",
-    #[ignore = "needs Java and Maven, and downloads Python packages"]
-    schemas: "src/docs/clients/schemas.md",
-    zones: "src/docs/clients/zones.md",
-    rabbitmq: "src/docs/clients/rabbitmq.md",
-    http: "src/docs/clients/http.md",
-    sqs: "src/docs/clients/sqs.md",
-    sns: "src/docs/clients/sns.md",
-    webhooks: "src/docs/clients/webhooks.md",
-    patterns: "src/docs/clients/patterns.md",
-    testing: "src/docs/clients/testing.md",
-    sizing: "src/docs/operations/sizing.md",
-    cluster: "src/docs/operations/cluster.md",
-    #[ignore = "needs root, iptables and micromamba, and takes ten minutes"]
-    kubernetes: "src/docs/operations/kubernetes.md",
-    security: "src/docs/operations/security.md",
-    logins: "src/docs/operations/logins.md",
-    quotas: "src/docs/operations/quotas.md",
-    audit: "src/docs/operations/audit.md",
-    monitoring: "src/docs/operations/monitoring.md",
-    #[ignore = "downloads OpenTelemetry"]
-    tracing: "src/docs/operations/tracing.md",
-    upgrades: "src/docs/operations/upgrades.md",
-    tiered_storage: "src/docs/operations/tiered-storage.md",
-    backups: "src/docs/operations/backups.md",
-    snapshots: "src/docs/operations/snapshots.md",
-    erasure: "src/docs/operations/erasure.md",
-    disks: "src/docs/operations/disks.md",
-    standby: "src/docs/operations/standby.md",
-    mirrors: "src/docs/operations/mirrors.md",
-    #[ignore = "needs Java and Maven"]
-    from_kafka: "src/docs/operations/from-kafka.md",
+    #[doc = "Runs for each change."] {
+        readme: "README.md",
+        tutorial: "src/docs/start/tutorial.md",
+        topics: "src/docs/concepts/topics.md",
+        groups: "src/docs/concepts/groups.md",
+        queues: "src/docs/concepts/queues.md",
+        subscriptions: "src/docs/concepts/subscriptions.md",
+        exchanges: "src/docs/concepts/exchanges.md",
+        definitions: "src/docs/operations/definitions.md",
+        python: "src/docs/clients/python.md",
+        http: "src/docs/clients/http.md",
+        cluster: "src/docs/operations/cluster.md",
+    }
+    #[ignore = "these pages take minutes together"] {
+        go: "src/docs/clients/go.md",
+        typescript: "src/docs/clients/typescript.md",
+        grpc: "src/docs/clients/grpc.md",
+        kafka: "src/docs/clients/kafka.md",
+        zones: "src/docs/clients/zones.md",
+        rabbitmq: "src/docs/clients/rabbitmq.md",
+        sqs: "src/docs/clients/sqs.md",
+        sns: "src/docs/clients/sns.md",
+        webhooks: "src/docs/clients/webhooks.md",
+        patterns: "src/docs/clients/patterns.md",
+        testing: "src/docs/clients/testing.md",
+        sizing: "src/docs/operations/sizing.md",
+        security: "src/docs/operations/security.md",
+        logins: "src/docs/operations/logins.md",
+        quotas: "src/docs/operations/quotas.md",
+        audit: "src/docs/operations/audit.md",
+        monitoring: "src/docs/operations/monitoring.md",
+        upgrades: "src/docs/operations/upgrades.md",
+        tiered_storage: "src/docs/operations/tiered-storage.md",
+        backups: "src/docs/operations/backups.md",
+        snapshots: "src/docs/operations/snapshots.md",
+        erasure: "src/docs/operations/erasure.md",
+        disks: "src/docs/operations/disks.md",
+        standby: "src/docs/operations/standby.md",
+        mirrors: "src/docs/operations/mirrors.md",
+    }
+    #[ignore = "needs Podman, runc, and the files that `deploy/release` builds"] {
+        install: "src/docs/start/install.md",
+    }
+    #[ignore = "builds the library once more"] {
+        java: "src/docs/clients/java.md",
+    }
+    #[ignore = "builds the client and its dependencies once more"] {
+        rust: "src/docs/clients/rust.md",
+    }
+    #[ignore = "needs Java and Maven"] {
+        kafka_connect: "src/docs/clients/kafka-connect.md",
+        from_kafka: "src/docs/operations/from-kafka.md",
+    }
+    #[ignore = "needs Java and Maven, and downloads Python packages"] {
+        schemas: "src/docs/clients/schemas.md",
+    }
+    #[ignore = "needs root, iptables and micromamba, and takes ten minutes"] {
+        kubernetes: "src/docs/operations/kubernetes.md",
+    }
+    #[ignore = "downloads OpenTelemetry"] {
+        tracing: "src/docs/operations/tracing.md",
+    }
 }
