@@ -183,7 +183,7 @@ def checkstyle(files: Files) -> bool:
 def clippy_coverage(files: Files) -> bool:
     """Fails for Rust files outside the packages on which `.ci/run` runs clippy."""
     manifest = tomllib.loads(Path("Cargo.toml").read_text())
-    packages = {Path(member) for member in [*manifest["workspace"]["members"], "tests/fuzz"]}
+    packages = {Path(member) for member in manifest["workspace"]["members"]}
     # The root package surrounds all files, but compiles only the directories of its targets.
     # build.rs belongs to the crate `quipu-protocol`.
     tests = [test.get("path", f"tests/{test['name']}/main.rs") for test in manifest["test"]]
