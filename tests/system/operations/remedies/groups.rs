@@ -86,10 +86,10 @@ async fn stalled_member(nodes: u64) {
     site.run("echo 31 | quipu produce orders --partition 0");
     let _member = site.0.start_command(&["consume", "--group", "jobs", "--no-commit"], "member");
     sleep(Duration::from_mins(5)).await;
-    site.follow(&site.remedy("committed nothing").await).await;
-    let print = runbook("MemberStalled", "consume", &[("OFFSET", "10"), ("N", "0")]);
-    assert_eq!(site.run(&print), "31\n");
-    site.wait_for(&runbook("MemberStalled", "reset", &[("OFFSET", "11"), ("N", "0")])).await;
+    let skip = runbook("MemberStalled", "skip", &[(":N", ":0")]);
+    assert!(site.remedy("committed nothing").await.contains(&skip));
+    let skipped = site.run(&format!("{skip} --yes"));
+    assert!(skipped.contains(r#""value":"31""#), "{skipped}");
     site.expect_end_of("committed nothing").await;
     site.expect_numbers(31).await;
 }
