@@ -95,7 +95,9 @@ job_packages() {
 
 # Runs all that the other jobs leave, so that no new test is forgotten.
 job_clients() {
-    step 'other clients' slow --skip={chaos,power_cuts,operations,kafka,pages}::
+    # Beside a second of these tests, a new JVM gets too little processor time to connect.
+    step 'takeovers' part_system --ignored --test-threads=1 standby::
+    step 'other clients' slow --skip={chaos,power_cuts,operations,kafka,pages,standby}::
 }
 
 job_planted-engine() {

@@ -180,7 +180,7 @@ impl Test {
         };
         join(&mut hq, "hq", &dr);
         join(&mut dr, "dr", &hq);
-        let mut test = Self { hq, dr, programs: programs.to_vec(), processes: Vec::new() };
+        let mut test = Self { hq, dr, programs: Vec::new(), processes: Vec::new() };
         test.start_proxy(proxy);
         if standby_nodes > 0 {
             tokio::join!(test.hq.start_all(), test.dr.start_all());
@@ -205,7 +205,11 @@ impl Test {
                 Kind::Queue => {}
             }
         }
-        for program in programs {
+        // The first program starts alone. A JVM needs seconds of processor time until it connects,
+        // and would miss its timeout while all the others run.
+        test.start_program(programs[0], proxy, &token);
+        test.expect_progress("the first start").await;
+        for program in &programs[1..] {
             test.start_program(*program, proxy, &token);
         }
         test
@@ -239,6 +243,7 @@ impl Test {
     }
 
     fn start_program(&mut self, program: Program, proxy: u16, token: &Token) {
+        self.programs.push(program);
         let Program { name, run, kind, .. } = program;
         let start = |arguments: &[&str]| {
             let mut shell = script(&format!("standby/{name}"), run);

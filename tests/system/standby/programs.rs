@@ -50,6 +50,7 @@ pub(super) const KAFKAJS: Program = node("kafkajs");
 
 /// The clients of all protocols that need no long build.
 pub(super) const USUAL: [Program; 11] = [
+    Program { name: "java_library", build: BUILD_JAVA, run: RUN_JAVA, kind: Kind::Library },
     Program {
         name: "rust",
         build: "",
@@ -69,7 +70,6 @@ pub(super) const USUAL: [Program; 11] = [
         kind: Kind::Library,
     },
     Program { name: "typescript", build: "", run: RUN_TYPESCRIPT, kind: Kind::Library },
-    Program { name: "java_library", build: BUILD_JAVA, run: RUN_JAVA, kind: Kind::Library },
     go("franz"),
     CONFLUENT,
     CONFLUENT_ONCE,
