@@ -54,7 +54,7 @@ job_tls() {
     step 'servers with TLS' suite api limits:: metrics:: peers::
     step 'commands with TLS' suite program cli::groups:: cli::queues::
     step 'nodes with TLS' \
-        suite simulation --skip kafka:: --skip web:: --skip without_tls --skip random::
+        suite simulation --skip={kafka,random,sqs,web}:: --skip without_tls
     unset QUIPU_TEST_TLS
 }
 

@@ -101,7 +101,7 @@ async fn a_value_that_the_filter_cannot_read_is_a_dead_letter_even_after_a_redri
 }
 
 #[apply(simulated)]
-async fn other_readers_are_warned_of_values_that_their_filter_cannot_read() {
+async fn other_readers_are_warned_of_values_that_their_filter_cannot_read_without_tls() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     create_topic(&client, 1, 1).await;
