@@ -61,6 +61,8 @@ build_images() {
     cp "$TOOLS/debian/bin/busybox" pause/sleep
     strip -o quipu/quipu "$1"
     ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference --target-directory quipu
+    # The loader finds the libraries of a compiler outside /usr only through this file.
+    cp --parents /etc/ld.so.cache quipu
     pack pause '{"Entrypoint":["/sleep","999999"]}' pause:1
     pack quipu '{"Entrypoint":["/quipu"],"Cmd":["serve"],"User":"65532:65532"}' \
         quipu:0.2.0 quipu:0.3.0
