@@ -201,15 +201,21 @@ impl World {
         let running = self.nodes[&id].running.as_ref().expect("the node runs");
         let reader = running.disk.reader(group).expect("a replica has a log");
         let others = self.nodes.values().filter(|node| node.id != id);
-        let starts = others.filter_map(|node| {
-            let running = node.running.as_ref()?;
-            running.shard.group(group).map(|group| group.start().index)
-        });
-        let start = starts.min().unwrap_or(0).max(reader.first_index() - 1);
+        let others: Vec<_> = others
+            .filter_map(|node| {
+                let running = node.running.as_ref()?;
+                Some((running.shard.group(group)?.start().index, running.disk.reader(group)?))
+            })
+            .collect();
+        // A replica that still keeps a deleted entry can have lost it, too.
+        let is_gone = |index: u64| {
+            others.iter().any(|(start, _)| index <= *start)
+                && others.iter().all(|(start, log)| index <= *start || !is_readable(log, index))
+        };
         let has_lost_tail =
             running.shard.group(group).is_none_or(|group| group.lost_tail().is_some());
-        let is_kept = |index: &u64| !is_readable(&reader, *index);
-        !has_lost_tail && (start + 1..=reader.last_index()).find(is_kept).is_none()
+        let mut indices = reader.first_index()..=reader.last_index();
+        !has_lost_tail && indices.all(|index| is_readable(&reader, index) || is_gone(index))
     }
 
     /// Scrubs all segments.
